@@ -19,10 +19,10 @@ from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.owners import Kind, Owners, owner_name
 from quorepo.rpc.edge.access.rule_fields import named_users
 from quorepo.rpc.edge.callbacks.records import Callback
+from quorepo.rpc.edge.events.webhook_records import shown_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.request_context import required_request
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.rpc.edge.webhooks.records import shown_url
 from quorepo.storage.errors import PermissionDenied
 from quorepo.v1.rule_pb2 import Rule
 from quorepo.v1.user_pb2 import Integration

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from quorepo.rpc.edge.access.tls import ListenerCertificate
     from quorepo.rpc.edge.config_watch import ConfigWatch
     from quorepo.rpc.edge.ssh.ssh_server import SshServer
-    from quorepo.rpc.edge.wiring.edge import Edge
+    from quorepo.rpc.node.edge_wiring import Edge
 
 
 log = logging.getLogger(__name__)
@@ -41,8 +41,8 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
     from quorepo.rpc.edge.access.users_file import load_users
     from quorepo.rpc.edge.config_watch import ConfigWatch
     from quorepo.rpc.edge.health.loop_lag import watch_loop_lag
-    from quorepo.rpc.edge.wiring.edge import open_edge
     from quorepo.rpc.node.edge_stop import EdgeStop
+    from quorepo.rpc.node.edge_wiring import open_edge
     from quorepo.storage.processes.garbage import freeze_imports
     from quorepo.storage.processes.logs import fields
 

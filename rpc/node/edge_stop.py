@@ -22,7 +22,7 @@ from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S
 from quorepo.rpc.edge.fronts.servers import READS_GRACE_S
 from quorepo.rpc.edge.grpc.transport.grpc_server import GrpcServer
 from quorepo.rpc.edge.http.http_server import stop_listening
-from quorepo.rpc.edge.wiring.edge import Edge
+from quorepo.rpc.node.edge_wiring import Edge
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.processes.logs import fields
 

@@ -35,7 +35,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.rpc.edge.request.failures import exit_immediately
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.edge.wiring.base import wire_base
-    from quorepo.rpc.edge.wiring.front import CACHE_FRACTION, wire_front
+    from quorepo.rpc.node.front_wiring import CACHE_FRACTION, wire_front
     from quorepo.storage.processes.garbage import freeze_imports
 
     def fail(error: FatalError) -> None:

@@ -13,8 +13,8 @@ from support.git import WorkTree
 from support.grpc_api import serving_api
 from support.other_clients import installed
 
-from quorepo.rpc.edge.webhooks.github_events import GithubEvents
-from quorepo.rpc.edge.webhooks.signatures import signed_headers, signing_key
+from quorepo.rpc.features.webhooks.github_events import GithubEvents
+from quorepo.rpc.features.webhooks.signatures import signed_headers, signing_key
 from quorepo.storage.errors import InvalidArgument
 from quorepo.v1.event_pb2 import Event
 from quorepo.v1.repository_pb2 import CreateRepositoryRequest

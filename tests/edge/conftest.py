@@ -10,7 +10,7 @@ from support.grpc_api import push_history, serving_api
 from support.templates import Templates
 
 import quorepo
-from quorepo.rpc.edge.imports import fetching
+from quorepo.rpc.features.imports import fetching
 from quorepo.storage.workers import child_process
 
 

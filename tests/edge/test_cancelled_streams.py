@@ -6,6 +6,7 @@ import hashlib
 import itertools
 import json
 import random
+import re
 import socket
 import subprocess
 import threading
@@ -89,7 +90,8 @@ def start(api, name, messages):
 def no_frame_is_kept():
     """Fails if a traceback that is newer than the last collection has a function of the edge."""
     codes = [one.tb_frame.f_code for one in gc.get_objects(0) if type(one) is types.TracebackType]
-    kept = {code.co_qualname for code in codes if "/rpc/edge/" in code.co_filename}
+    ours = [code for code in codes if re.search("/rpc/(edge|features)/", code.co_filename)]
+    kept = {code.co_qualname for code in ours}
     assert not kept, ", ".join(sorted(kept))
     return True
 

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity, Proof, Resource
 from quorepo.rpc.edge.wiring.base import wire_base
-from quorepo.rpc.edge.wiring.edge import wire_edge
+from quorepo.rpc.node.edge_wiring import wire_edge
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.workers.jobs import JobContext
 from quorepo.v1.rule_pb2 import Rule

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.http.http_server import start_server
 from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.wiring.edge import Edge, open_edge
+from quorepo.rpc.node.edge_wiring import Edge, open_edge
 from support import fronts
 from support.edge_fronts import serving_fronts
 from support.fake_core import FakeCore

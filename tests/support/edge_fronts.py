@@ -18,7 +18,7 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.member_settings import MemberSettings
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
-from quorepo.rpc.edge.wiring.front import CACHE_FRACTION, wire_front
+from quorepo.rpc.node.front_wiring import CACHE_FRACTION, wire_front
 
 
 def _front_of(edge, joined):

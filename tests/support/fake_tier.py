@@ -15,7 +15,7 @@ from quorepo.cluster.tier.storing import next_batch
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.request.request_context import RequestContext
-from quorepo.rpc.edge.wiring.edge import Edge
+from quorepo.rpc.node.edge_wiring import Edge
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.packs.pack_set import PackSetDescription
 

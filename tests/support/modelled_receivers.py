@@ -8,13 +8,13 @@ import random
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 from quorepo.rpc.edge.callbacks.callback_sender import NotDelivered
 from quorepo.rpc.edge.events.event_cursors import Cursor, LogPosition
+from quorepo.rpc.edge.events.webhook_records import Webhook
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.webhooks.deliverer import _TIMEOUT_S
-from quorepo.rpc.edge.webhooks.lease import LeaderLease
-from quorepo.rpc.edge.webhooks.outbox import Outbox
-from quorepo.rpc.edge.webhooks.pages import PendingDelivery
-from quorepo.rpc.edge.webhooks.records import Webhook
-from quorepo.rpc.edge.webhooks.slots import DeliverySlots
+from quorepo.rpc.features.webhooks.deliverer import _TIMEOUT_S
+from quorepo.rpc.features.webhooks.lease import LeaderLease
+from quorepo.rpc.features.webhooks.outbox import Outbox
+from quorepo.rpc.features.webhooks.pages import PendingDelivery
+from quorepo.rpc.features.webhooks.slots import DeliverySlots
 from quorepo.v1.event_pb2 import Event
 
 START = Cursor(LogPosition())

@@ -58,7 +58,7 @@ def test_the_wheel_holds_every_module_and_data_file(wheel: zipfile.ZipFile) -> N
 
 
 def test_the_wheel_holds_the_templates_and_styles_of_the_pages(wheel: zipfile.ZipFile) -> None:
-    for folder in ("rpc/edge/web/templates", "rpc/edge/web/static"):
+    for folder in ("rpc/features/web/templates", "rpc/features/web/static"):
         files = {f"quorepo/{path.relative_to(ROOT)}" for path in (ROOT / folder).rglob("*.*")}
         assert files
         assert files <= set(wheel.namelist())

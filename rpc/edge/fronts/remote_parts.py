@@ -22,12 +22,12 @@ from quorepo.rpc.edge.fronts.link import Link
 from quorepo.rpc.edge.lfs.tokens import Operation
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.sources import Need
 from quorepo.rpc.edge.request.read_slots import ReadKind, ReadSlots
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Notify
+from quorepo.rpc.features.mirrors.records import Mirror
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.builder.fetch_jobs import Negotiate
 from quorepo.storage.git.protocol.fetch_request import Negotiation

@@ -34,7 +34,7 @@ from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.rpc.edge.ssh.commands import FAILED, Session, SshCommands
 from quorepo.rpc.edge.ssh.ssh_client import Streams, pieces
-from quorepo.rpc.edge.web.site import Site
+from quorepo.rpc.features.web.site import Site
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.moments import path_of
 from quorepo.storage.names import AT

@@ -14,13 +14,13 @@ from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.common.methods import all_methods
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import NoAnswer, PeerChannels
 from quorepo.rpc.edge.reads.query_workers import QueryWorkers
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.rpc.edge.request.usage import WINDOW_S, Usage, busiest, summed
+from quorepo.rpc.features.imports.running import Imports, Operation
 from quorepo.storage.errors import CancelledByAdmin, InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import observation_pb2 as pb
 

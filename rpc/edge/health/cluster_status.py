@@ -38,8 +38,8 @@ from quorepo.rpc.edge.members.member_views import (
     node_message,
 )
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
-from quorepo.rpc.edge.mirrors.runner import MirrorRunner
 from quorepo.rpc.edge.reads.states import States
+from quorepo.rpc.features.mirrors.runner import MirrorRunner
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2, tier_pb2
 

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.health.setting_problems import OFFERED_HOST_KEYS
 from quorepo.rpc.edge.health.url_probe import UrlProbe
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.webhooks.dispatch import Dispatch
+from quorepo.rpc.features.webhooks.dispatch import Dispatch
 from quorepo.storage.disk.schedules import overdue_jobs
 from quorepo.storage.processes.external_calls import stalled
 from quorepo.storage.workers.worker_pool import WorkerPool

@@ -11,13 +11,13 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
-from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.maintenance.derivation import Derivation
 from quorepo.rpc.edge.maintenance.pack_switch import PackSwitch
 from quorepo.rpc.edge.members.member_views import condition_message
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.slots import PushSlots
+from quorepo.rpc.features.imports.running import Imports
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.worker_pool import WorkerPool
 from quorepo.v1 import cluster_pb2

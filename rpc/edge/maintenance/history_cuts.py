@@ -14,9 +14,9 @@ from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.events.webhook_records import waiting_since
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
-from quorepo.rpc.edge.webhooks.records import waiting_since
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import OutcomeUnknown, Rejected, Unavailable
 from quorepo.storage.processes.logs import fields

@@ -62,11 +62,11 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.request_context import required_request
 from quorepo.rpc.edge.request.rights import Identity, Resource, normalize_scope
-from quorepo.rpc.edge.webhooks.pages import Pages
 from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.features.webhooks.pages import Pages
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,

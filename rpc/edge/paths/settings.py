@@ -27,8 +27,8 @@ from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant, SetPolicy
 from quorepo.internal.v1.callback_pb2 import StoredCallback
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.rpc.edge.access.rule_fields import OTHER_FIELDS, Trait, fields_with, restricts_as_much
+from quorepo.rpc.edge.events.webhook_records import shown_url
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.rpc.edge.webhooks.records import shown_url
 from quorepo.v1.access_pb2 import Binding
 from quorepo.v1.rule_pb2 import Rule
 

@@ -1,8 +1,8 @@
 """Builds the components of the edge and of a front.
 
 Each step is a function `wire_X`. It takes the results of earlier steps, and returns its own
-components as a frozen dataclass, so mypy checks their order. `wire_edge` in `edge.py` calls all
-steps. `wire_front` in `front.py` calls those for reads, with proxies for the edge's workers and
+components as a frozen dataclass, so mypy checks their order. `wire_edge` calls all
+steps. `wire_front` calls those for reads, with proxies for the edge's workers and
 slots, and passes None where a shared handler takes components for writes.
 
 A component gets only the components that it calls and the sections of the configuration that it

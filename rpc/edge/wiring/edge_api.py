@@ -23,11 +23,7 @@ from quorepo.rpc.edge.grpc.services.cluster.tier_service import TierService
 from quorepo.rpc.edge.grpc.services.content.transfer_service import TransferService
 from quorepo.rpc.edge.grpc.services.integrations.callback_service import CallbackService
 from quorepo.rpc.edge.grpc.services.integrations.event_service import EventService
-from quorepo.rpc.edge.grpc.services.integrations.mirror_service import MirrorService
-from quorepo.rpc.edge.grpc.services.integrations.webhook_service import WebhookService
-from quorepo.rpc.edge.grpc.services.repositories.import_service import ImportService
 from quorepo.rpc.edge.health.profiler import Profiler
-from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.api import (
     content_services,
@@ -50,6 +46,10 @@ from quorepo.rpc.edge.wiring.outbound import ImportParts, MirrorParts, WebhookPa
 from quorepo.rpc.edge.wiring.pools import PoolParts
 from quorepo.rpc.edge.wiring.read_path import ContentParts, FetchParts, LfsParts
 from quorepo.rpc.edge.wiring.write_path import CreationParts, WriteParts
+from quorepo.rpc.features.imports.service import ImportService
+from quorepo.rpc.features.mirrors.service import MirrorService
+from quorepo.rpc.features.webhooks.mistakes import WebhookWarnings
+from quorepo.rpc.features.webhooks.service import WebhookService
 from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.shares import Shares
 

@@ -4,24 +4,6 @@ import dataclasses
 
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
-from quorepo.rpc.edge.imports.lfs_import import LfsImports
-from quorepo.rpc.edge.imports.running import Imports
-from quorepo.rpc.edge.mirrors.authorizer import MirrorAuthorizer
-from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
-from quorepo.rpc.edge.mirrors.cache_reads import Caches
-from quorepo.rpc.edge.mirrors.cache_space import CacheSpace
-from quorepo.rpc.edge.mirrors.eviction import Eviction
-from quorepo.rpc.edge.mirrors.folders import FolderRepositories
-from quorepo.rpc.edge.mirrors.forge_logins import ForgeLogins
-from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
-from quorepo.rpc.edge.mirrors.freshness import Freshness
-from quorepo.rpc.edge.mirrors.pulling import PullRuns
-from quorepo.rpc.edge.mirrors.runner import MirrorRunner
-from quorepo.rpc.edge.mirrors.sending import MirrorSender
-from quorepo.rpc.edge.webhooks.deliverer import Deliverer
-from quorepo.rpc.edge.webhooks.dispatch import Dispatch
-from quorepo.rpc.edge.webhooks.github_events import GithubEvents
-from quorepo.rpc.edge.webhooks.pages import AllPaths, Pages
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.checks import CheckParts
@@ -29,6 +11,24 @@ from quorepo.rpc.edge.wiring.external import ExternalParts
 from quorepo.rpc.edge.wiring.pools import PoolParts
 from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
 from quorepo.rpc.edge.wiring.write_path import CreationParts, WriteParts
+from quorepo.rpc.features.imports.lfs_import import LfsImports
+from quorepo.rpc.features.imports.running import Imports
+from quorepo.rpc.features.mirrors.authorizer import MirrorAuthorizer
+from quorepo.rpc.features.mirrors.cache_filling import CacheFills
+from quorepo.rpc.features.mirrors.cache_reads import Caches
+from quorepo.rpc.features.mirrors.cache_space import CacheSpace
+from quorepo.rpc.features.mirrors.eviction import Eviction
+from quorepo.rpc.features.mirrors.folders import FolderRepositories
+from quorepo.rpc.features.mirrors.forge_logins import ForgeLogins
+from quorepo.rpc.features.mirrors.forge_sessions import ForgeSessions
+from quorepo.rpc.features.mirrors.freshness import Freshness
+from quorepo.rpc.features.mirrors.pulling import PullRuns
+from quorepo.rpc.features.mirrors.runner import MirrorRunner
+from quorepo.rpc.features.mirrors.sending import MirrorSender
+from quorepo.rpc.features.webhooks.deliverer import Deliverer
+from quorepo.rpc.features.webhooks.dispatch import Dispatch
+from quorepo.rpc.features.webhooks.github_events import GithubEvents
+from quorepo.rpc.features.webhooks.pages import AllPaths, Pages
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

@@ -21,7 +21,7 @@ from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, LogPosition
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey
 from quorepo.rpc.edge.grpc.services.repositories import repository_purge
-from quorepo.rpc.edge.web.result_cache import ResultCache
+from quorepo.rpc.features.web.result_cache import ResultCache
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
 from quorepo.types import RefUpdate, Revision

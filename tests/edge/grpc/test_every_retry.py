@@ -22,10 +22,10 @@ from support.load.operators import ADA
 import quorepo
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.members.member_changes import Members
-from quorepo.rpc.edge.mirrors import runner
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.features.mirrors import runner
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.types import FileAction, RefUpdate

@@ -129,9 +129,9 @@ def test_operations_are_listed_page_by_page_and_forgotten_after_a_while(
             break
         request.page_token = page.next_page_token
     assert len(names) == len(set(names)) >= 3
-    monkeypatch.setattr("quorepo.rpc.edge.imports.running._KEPT_MAX", 1)
+    monkeypatch.setattr("quorepo.rpc.features.imports.running._KEPT_MAX", 1)
     imported(api, f"{path}-last", source.url("app.git"))
     listed = api.call(api.imports.ListOperations, PB.ListOperationsRequest()).operations
     assert len(listed) <= 1
-    monkeypatch.setattr("quorepo.rpc.edge.imports.running._KEPT_S", 1e-9)
+    monkeypatch.setattr("quorepo.rpc.features.imports.running._KEPT_S", 1e-9)
     assert not api.call(api.imports.ListOperations, PB.ListOperationsRequest()).operations

@@ -14,9 +14,9 @@ from support.http_backend import Backend, backend, bare_clone
 from support.importing import begin, end_of, exists, failed, imported
 from support.waiting import eventually
 
-from quorepo.rpc.edge.imports.fetching import Source
-from quorepo.rpc.edge.imports.source_messages import Fetched
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.features.imports.fetching import Source
+from quorepo.rpc.features.imports.source_messages import Fetched
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import QuorepoError
 from quorepo.v1 import import_pb2

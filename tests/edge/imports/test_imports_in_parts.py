@@ -12,9 +12,9 @@ from support.grpc_api import Api, serving_api
 from support.http_backend import Backend, bare_clone
 from support.importing import PB, answer, change_line, failed, imported
 
-from quorepo.rpc.edge.imports.fetching import error_of
-from quorepo.rpc.edge.imports.source_common import failure_of
-from quorepo.rpc.edge.imports.source_messages import FailureReport
+from quorepo.rpc.features.imports.fetching import error_of
+from quorepo.rpc.features.imports.source_common import failure_of
+from quorepo.rpc.features.imports.source_messages import FailureReport
 from quorepo.rpc.request_ids import new_request_uuid
 
 

@@ -11,7 +11,7 @@ from support.grpc_api import serving_api
 from support.http_backend import backend, bare_clone
 from support.ssh import make_key
 
-from quorepo.rpc.edge.mirrors import runner
+from quorepo.rpc.features.mirrors import runner
 
 
 @pytest.fixture(scope="module")

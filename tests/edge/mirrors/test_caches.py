@@ -20,7 +20,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.lfs.content import LfsFile
-from quorepo.rpc.edge.mirrors import cache_filling, forge_sessions, runner
+from quorepo.rpc.features.mirrors import cache_filling, forge_sessions, runner
 from quorepo.types import MirrorFolder
 
 MAIN = "refs/heads/main"
@@ -479,9 +479,7 @@ def test_sync_stores_all_branches_and_tags(api, old, cache):
 
 
 def test_an_expiry_asks_the_forge_first(old, cache, work, team, monkeypatch):
-    monkeypatch.setattr(
-        "quorepo.rpc.edge.grpc.services.integrations.mirror_service._EXPIRE_S_MIN", 0
-    )
+    monkeypatch.setattr("quorepo.rpc.features.mirrors.service._EXPIRE_S_MIN", 0)
     monkeypatch.setattr(runner, "_TEND_S", 0.05)
     monkeypatch.setattr(runner, "_SPREAD_S_MAX", 0)
     monkeypatch.setattr(forge_sessions, "_REFUSAL_S", 0)

@@ -20,7 +20,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR_ASKED, WEBH
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.internal.v1.webhook_pb2 import WebhookState
-from quorepo.rpc.edge.mirrors import forge_sessions, runner
+from quorepo.rpc.features.mirrors import forge_sessions, runner
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.types import MirrorFolder
 

@@ -25,9 +25,9 @@ import quorepo
 from quorepo import errors
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.fetch import fetch
-from quorepo.rpc.edge.imports import fetching
-from quorepo.rpc.edge.mirrors import folders, freshness, pulling, refusals, runner
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.features.imports import fetching
+from quorepo.rpc.features.mirrors import folders, freshness, pulling, refusals, runner
 from quorepo.storage.errors import Unavailable
 from quorepo.types import MirrorFolder
 from quorepo.v1.repository_pb2 import GetArchiveRequest
@@ -436,9 +436,7 @@ def test_the_next_run_finishes_an_interrupted_deletion(api, old):
 
 
 def test_an_unread_mirror_expires_unless_it_has_a_grant(api, old, follow, team, monkeypatch):
-    monkeypatch.setattr(
-        "quorepo.rpc.edge.grpc.services.integrations.mirror_service._EXPIRE_S_MIN", 0
-    )
+    monkeypatch.setattr("quorepo.rpc.features.mirrors.service._EXPIRE_S_MIN", 0)
     follow()
     refs_of(old.here)
     repository_id = old.client.repositories.get(old.path).repository_id

@@ -1,4 +1,4 @@
-"""A folder in which the forge decides: each threat of rpc/edge/mirrors/DESIGN.md."""
+"""A folder in which the forge decides: each threat of rpc/features/mirrors/DESIGN.md."""
 
 import base64
 import contextlib
@@ -32,9 +32,9 @@ from support.waiting import PATIENCE_S, eventually
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
-from quorepo.rpc.edge.mirrors import forge_sessions, refusal_budget
-from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
 from quorepo.rpc.edge.request.rights import ANONYMOUS, ROLES
+from quorepo.rpc.features.mirrors import forge_sessions, refusal_budget
+from quorepo.rpc.features.mirrors.cache_filling import CacheFills
 from quorepo.storage.errors import Unauthenticated, Unavailable
 from quorepo.types import MirrorFolder
 from quorepo.v1 import user_pb2

@@ -24,8 +24,8 @@ from support.waiting import PATIENCE_S, eventually
 from quorepo import errors
 from quorepo.cluster.state.lookups.eviction import least_recently_read
 from quorepo.internal.v1.core_pb2 import CoreCondition
-from quorepo.rpc.edge.mirrors import cache_space, eviction, forge_sessions
-from quorepo.rpc.edge.webhooks.records import waiting_since
+from quorepo.rpc.edge.events.webhook_records import waiting_since
+from quorepo.rpc.features.mirrors import cache_space, eviction, forge_sessions
 from quorepo.storage.errors import PermissionDenied, Unavailable
 from quorepo.types import MirrorFolder
 

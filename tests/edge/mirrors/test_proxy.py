@@ -26,8 +26,8 @@ from support.waiting import PATIENCE_S
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge import allowed_connections
-from quorepo.rpc.edge.imports.fetching import Source
-from quorepo.rpc.edge.mirrors.sent_files import KnownFiles
+from quorepo.rpc.features.imports.fetching import Source
+from quorepo.rpc.features.mirrors.sent_files import KnownFiles
 from quorepo.storage.errors import Unavailable
 
 ACCOUNT = "Basic " + base64.b64encode(b"ann:hush@1").decode()

@@ -16,7 +16,7 @@ from support.ssh import make_key
 from support.waiting import PATIENCE_S
 
 from quorepo import errors
-from quorepo.rpc.edge.mirrors import pulling
+from quorepo.rpc.features.mirrors import pulling
 from quorepo.types import FileAction, RefUpdate
 
 MAIN, TOPIC = "refs/heads/main", "refs/heads/topic"

@@ -22,9 +22,9 @@ from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.internal.v1 import core_pb2
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.health.assessment import assess
-from quorepo.rpc.edge.imports import fetching
-from quorepo.rpc.edge.mirrors import runner, sent_files
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.features.imports import fetching
+from quorepo.rpc.features.mirrors import runner, sent_files
 from quorepo.storage.errors import Unavailable
 from quorepo.v1.cluster_pb2 import GetStatusRequest
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub

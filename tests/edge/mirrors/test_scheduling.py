@@ -11,7 +11,7 @@ from support.git import git
 from support.http_backend import backend
 
 import quorepo
-from quorepo.rpc.edge.mirrors import catalog, runner
+from quorepo.rpc.features.mirrors import catalog, runner
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 
 

@@ -19,10 +19,10 @@ from support.lfs_pointers import pointer
 
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.http import lfs_endpoint
-from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
-from quorepo.rpc.edge.mirrors import steps
-from quorepo.rpc.edge.mirrors.records import MirrorOutcome
-from quorepo.rpc.edge.mirrors.sent_files import KnownFiles
+from quorepo.rpc.features.imports.fetching import Source, SourceFailed
+from quorepo.rpc.features.mirrors import steps
+from quorepo.rpc.features.mirrors.records import MirrorOutcome
+from quorepo.rpc.features.mirrors.sent_files import KnownFiles
 from quorepo.storage.errors import Unavailable
 
 SECRET = "Basic c2VjcmV0"

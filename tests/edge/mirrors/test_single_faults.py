@@ -18,7 +18,7 @@ from support.lfs_pointers import pointer
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo import errors
-from quorepo.rpc.edge.mirrors import forge_sessions, pauses, runner
+from quorepo.rpc.features.mirrors import forge_sessions, pauses, runner
 from quorepo.types import MirrorFolder
 
 FILES = b"one picture", b"another picture"

@@ -32,9 +32,9 @@ from quorepo.rpc.edge.callbacks.records import callbacks_on
 from quorepo.rpc.edge.health import cluster_status
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.paths import folder_moves
-from quorepo.rpc.edge.webhooks import dispatch, outbox
-from quorepo.rpc.edge.webhooks.routing import Routing
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
+from quorepo.rpc.features.webhooks import dispatch, outbox
+from quorepo.rpc.features.webhooks.routing import Routing
 from quorepo.storage.errors import StorageFull
 from quorepo.types import MirrorFolder
 from quorepo.v1.cluster_pb2 import GetStatusRequest

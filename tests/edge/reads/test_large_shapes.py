@@ -43,7 +43,7 @@ from quorepo.rpc.edge.grpc.services.common import read_messages
 from quorepo.rpc.edge.http import smart_http
 from quorepo.rpc.edge.reads import blob_chunks
 from quorepo.rpc.edge.request import reply
-from quorepo.rpc.edge.web import commit_summaries, file_texts, folder_pages
+from quorepo.rpc.features.web import commit_summaries, file_texts, folder_pages
 from quorepo.storage.history import history_source
 from quorepo.storage.history.outbound import pushed_commits
 from quorepo.storage.packs import pack_set, packfile, read_budget

@@ -160,7 +160,7 @@ def test_an_edge_needs_the_extra_only_on_demand_and_then_names_it(receiver):
     program = """if True:
         import os, sys
         sys.modules["opentelemetry"] = None
-        import quorepo.rpc.edge.wiring.edge
+        import quorepo.rpc.node.edge_wiring
         from quorepo.rpc.edge.wiring.access import open_traces
         from quorepo.storage.processes.logs import configure_logging
         configure_logging("edge")

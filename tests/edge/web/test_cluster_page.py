@@ -7,7 +7,7 @@ from support.access import add_user, create, grant, revoke
 from support.edge import TOKEN
 from support.pages import Browser
 
-from quorepo.rpc.edge.web.cluster_picture import prose_and_commands
+from quorepo.rpc.features.web.cluster_picture import prose_and_commands
 
 PAGE = "/-/cluster"
 
@@ -59,7 +59,7 @@ def test_many_tabs_ask_the_other_nodes_once(api, monkeypatch):
         asked.append(authorization)
         return await of_cluster(authorization)
 
-    monkeypatch.setattr("quorepo.rpc.edge.web.cluster_page._ACTIVITY_KEPT_S", 3600)
+    monkeypatch.setattr("quorepo.rpc.features.web.cluster_page._ACTIVITY_KEPT_S", 3600)
     monkeypatch.setattr(edge.health.activity, "of_cluster", counted)
     # Would never answer.
     monkeypatch.setattr(edge.health.cluster_status, "take", asyncio.Event().wait)

@@ -22,7 +22,7 @@ from support.pages import Browser
 from support.waiting import PATIENCE_S
 
 from quorepo.rpc.edge.request import read_slots
-from quorepo.rpc.edge.web import downloads, last_commits, optional_answers
+from quorepo.rpc.features.web import downloads, last_commits, optional_answers
 from quorepo.storage.errors import WorkerBug
 
 HOSTILE = ['<b onclick="x">&\'.txt', "50% #1?.txt", "two\nlines", "caf\udce9", "..a", "a\\b", "+ +"]

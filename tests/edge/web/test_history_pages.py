@@ -13,8 +13,8 @@ from support.repositories.packing import git_bytes
 from support.waiting import eventually
 
 from quorepo.rpc.edge.reads import history as history_reads
-from quorepo.rpc.edge.web import file_texts
-from quorepo.rpc.edge.web.ref_choices import version_key
+from quorepo.rpc.features.web import file_texts
+from quorepo.rpc.features.web.ref_choices import version_key
 from quorepo.v1 import common_pb2, repository_pb2
 
 HOSTILE = b"<img src=x onerror=alert(1)>\xff"

@@ -10,7 +10,7 @@ from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 from support.pages import Browser
 
-from quorepo.rpc.edge.web import file_texts, search_page
+from quorepo.rpc.features.web import file_texts, search_page
 
 ROOT = "/team/lines.git/"
 PICTURE, NOTES = b"\x89PNG\r\n\x1a\n\0", b"stored in LFS\n"

@@ -12,7 +12,7 @@ from support.grpc_api import serving_api
 from support.pages import Browser
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.web import history_pages, merge_previews, optional_answers
+from quorepo.rpc.features.web import history_pages, merge_previews, optional_answers
 
 STEPS = "".join(f"step_{number} = {number}\n" for number in range(20))
 LARGE = ("x" * 999 + "\n") * 9000

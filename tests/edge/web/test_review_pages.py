@@ -8,7 +8,7 @@ from support.edge import TOKEN
 from support.pages import Browser
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.web import history_pages, last_commits, optional_answers
+from quorepo.rpc.features.web import history_pages, last_commits, optional_answers
 from quorepo.storage.history.diff import diff_pages
 
 HIDDEN = "\U000e0041"

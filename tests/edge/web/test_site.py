@@ -15,9 +15,8 @@ from support.grpc_api import serving_api
 from support.pages import Browser
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.web import text
-from quorepo.rpc.edge.web.page import Route
-from quorepo.rpc.edge.wiring import pages
+from quorepo.rpc.features.web import text, wiring
+from quorepo.rpc.features.web.page import Route
 
 CURL = {"Accept": "*/*"}
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
@@ -52,11 +51,11 @@ async def broken(page):
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     """An edge with the real pages, and with some that show what the door does."""
-    real = pages._repository_routes
+    real = wiring._repository_routes
     more = [Route(each.__name__, each) for each in (echo, held, left, broken)]
     more += [Route("stream", stream, is_file=True), Route("writers", echo, right="write")]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(pages, "_repository_routes", lambda *given: [*real(*given), *more])
+        patch.setattr(wiring, "_repository_routes", lambda *given: [*real(*given), *more])
         with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
             yield api
 

@@ -10,7 +10,7 @@ from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 from support.pages import Browser
 
-from quorepo.rpc.edge.web import history_pages
+from quorepo.rpc.features.web import history_pages
 from quorepo.storage.history.diff import diff_pages
 
 

@@ -33,9 +33,10 @@ from quorepo.internal.v1.webhook_pb2 import WebhookState
 from quorepo.rpc.cli import mirror, webhook
 from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.repo import import_export
-from quorepo.rpc.edge.grpc.services.integrations.webhook_service import WebhookService
+from quorepo.rpc.edge.events import webhook_records as records
 from quorepo.rpc.edge.health.assessment import assess
-from quorepo.rpc.edge.webhooks import deliverer, dispatch, outbox, records, slots
+from quorepo.rpc.features.webhooks import deliverer, dispatch, outbox, slots
+from quorepo.rpc.features.webhooks.service import WebhookService
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.types import RefUpdate

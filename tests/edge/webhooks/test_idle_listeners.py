@@ -15,10 +15,11 @@ from support.webhook_receiver import SECRET, receiving
 from quorepo.cluster.state.lookups import history
 from quorepo.rpc.edge.access import guard
 from quorepo.rpc.edge.access.users_file import FileUsers
+from quorepo.rpc.edge.events import webhook_records as records
 from quorepo.rpc.edge.events.event_cursors import parsed
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.events.watch_admission import WatchAdmission
-from quorepo.rpc.edge.webhooks import checkpoints, dispatch, outbox, records, routing
+from quorepo.rpc.features.webhooks import checkpoints, dispatch, outbox, routing
 from quorepo.storage.errors import Unavailable
 from quorepo.v1.audit_pb2 import ListAuditRecordsRequest
 from quorepo.v1.audit_pb2_grpc import AuditServiceStub

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dulwich.protocol import pkt_seq
 
-from quorepo.rpc.edge import web
+from quorepo.rpc.features import web
 from quorepo.types import DiffOptions, FileAction, RefTransaction, RefUpdate, Signature
 from support.edge import TOKEN
 from support.repositories.large_shapes import (

@@ -23,8 +23,8 @@ from quorepo.rpc.edge.background import JobRunner
 from quorepo.rpc.edge.core_client.client import CoreClient
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.callers import as_node
-from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.rpc.node import archiver_main, core_main, edge_main
+from quorepo.rpc.node.edge_wiring import Edge
 from quorepo.storage.processes.process import shared_file
 from support.edge import TOKEN
 from support.nodes.counted_work import JOB

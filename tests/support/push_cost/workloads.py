@@ -10,7 +10,7 @@ from quorepo.cluster.state.changes import Changes
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.http.http_server import start_server
 from quorepo.rpc.edge.request.callers import as_node
-from quorepo.rpc.edge.wiring.edge import open_edge
+from quorepo.rpc.node.edge_wiring import open_edge
 from quorepo.storage.processes.logs import configure_logging
 from support.edge import TOKEN, edge_config
 from support.push_cost import counters

@@ -61,7 +61,7 @@ FOLDER_MOVE: Final = "folder move"
 # Progress. Each row has the key of its mirror or webhook, and is deleted with it, also in a
 # restore. The history does not record these rows.
 
-# Record: the `State` of rpc/edge/mirrors/records.py as JSON. Apply and local indexes search its
+# Record: the `State` of rpc/features/mirrors/records.py as JSON. Apply and local indexes search its
 # bytes, as for `"is_evicted":true`, so it must have no spaces between tokens.
 MIRROR_STATE: Final = "mirror state"
 

@@ -19,7 +19,7 @@ from support.repositories.packing import git_bytes
 from support.waiting import PATIENCE_S
 
 from quorepo import errors
-from quorepo.rpc.edge.web import merge_previews
+from quorepo.rpc.features.web import merge_previews
 
 PROTECTED = ".github/"
 NAMES = ("notes", "ci.yml", "docs/ci.yml", "docs/guide", "lib/auth")

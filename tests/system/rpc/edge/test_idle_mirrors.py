@@ -14,7 +14,7 @@ from support.waiting import eventually
 from quorepo import Client
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_STATE
 from quorepo.cluster.state.sums.head import drop_sums
-from quorepo.rpc.edge.mirrors.records import State, inheriting_record
+from quorepo.rpc.features.mirrors.records import State, inheriting_record
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.types import MirrorFolder
 

@@ -56,7 +56,7 @@ def processes_of_imports(demo: Demo) -> list[Path]:
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         words = words_of(entry)
-        if b"quorepo.rpc.edge.imports.source" in words:
+        if b"quorepo.rpc.features.imports.source" in words:
             parent = words_of(entry.parent / words[-2].decode())
             if any(word.startswith(bytes(demo.directory)) for word in parent):
                 found.append(entry)

@@ -174,6 +174,6 @@ def test_the_doctor_reads_the_archive(tmp_path, root, group):
 
 def test_core_and_edge_do_not_load_the_object_store():
     server = "quorepo.rpc.edge.grpc.transport.grpc_server"
-    modules = f"quorepo.cluster.core, {server}, quorepo.rpc.edge.wiring.edge"
+    modules = f"quorepo.cluster.core, {server}, quorepo.rpc.node.edge_wiring"
     code = f"import sys, {modules}; sys.exit('obstore' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -7,7 +7,7 @@ from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_ASKED, MIRROR_STATE
 from quorepo.rpc.edge.access.mirror_records import encoded
-from quorepo.rpc.edge.mirrors.records import State, inheriting_record
+from quorepo.rpc.features.mirrors.records import State, inheriting_record
 
 STATES = {
     "own/failing": State(is_failing=True),

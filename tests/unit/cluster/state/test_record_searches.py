@@ -10,8 +10,8 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 from quorepo.rpc.edge.access import mirror_records
-from quorepo.rpc.edge.mirrors.records import State, inheriting_record
-from quorepo.rpc.edge.webhooks import records as webhook_records
+from quorepo.rpc.edge.events import webhook_records
+from quorepo.rpc.features.mirrors.records import State, inheriting_record
 from quorepo.v1.access_pb2 import Binding
 
 # A remote server's message can put any text into a state.

@@ -196,7 +196,7 @@ def test_the_parser_ends_alone_when_time_or_memory_runs_out():
 
 
 def test_only_a_job_imports_the_libraries():
-    code = "import sys, quorepo.rpc.edge.wiring.edge, quorepo.storage.worker; print(*sys.modules)"
+    code = "import sys, quorepo.rpc.node.edge_wiring, quorepo.storage.worker; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"pygments", "cmarkgfm", "nh3"}.intersection(modules)
 

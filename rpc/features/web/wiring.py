@@ -1,0 +1,121 @@
+"""Builds the web pages, for the edge and for each front."""
+
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.access.demo_link import DemoLink
+from quorepo.rpc.edge.request.read_slots import ReadSlots
+from quorepo.rpc.edge.wiring.access import AccessParts
+from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
+from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
+from quorepo.rpc.features.web.compared_heads import ComparedHeads
+from quorepo.rpc.features.web.downloads import Downloads
+from quorepo.rpc.features.web.file_pages import FilePages
+from quorepo.rpc.features.web.file_texts import FileTexts
+from quorepo.rpc.features.web.folder_pages import FolderPages
+from quorepo.rpc.features.web.history_pages import HistoryPages
+from quorepo.rpc.features.web.last_commits import LastCommits
+from quorepo.rpc.features.web.lfs_page import LfsPage
+from quorepo.rpc.features.web.locations import LocationResolver
+from quorepo.rpc.features.web.merge_previews import MergePreviews
+from quorepo.rpc.features.web.page import Route, SiteRoute
+from quorepo.rpc.features.web.ref_lists import RefLists
+from quorepo.rpc.features.web.repository_list import RepositoryList
+from quorepo.rpc.features.web.search_page import SearchPage
+from quorepo.rpc.features.web.sign_in import SignIn
+from quorepo.rpc.features.web.site import Site
+
+
+def web_site(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    content: ContentParts,
+    lfs: LfsParts,
+    read_slots: ReadSlots,
+    site_routes: list[SiteRoute],
+) -> Site | None:
+    """Builds the web interface from the pages that browse repositories and the extra pages in
+    `site_routes`; None if web.enabled is off.
+    """
+    if not config.web.enabled:
+        return None
+    listing = RepositoryList(replica.directory, access.guard, access.visible_repositories)
+    demo_link = DemoLink(base.users_file, config)
+    sign_in = SignIn(access.cookies, demo_link, access.logins, access.refused_logins)
+    return Site(
+        auditor=access.auditor,
+        cookies=access.cookies,
+        directory=replica.directory,
+        guard=access.guard,
+        logins=access.logins,
+        refused_logins=access.refused_logins,
+        repository_list=listing,
+        routes=[
+            *_repository_routes(config, base, replica, access, content, lfs, read_slots),
+            *site_routes,
+        ],
+        sign_in=sign_in,
+        slots=read_slots,
+        sources=replica.reads.sources,
+        stale_reads=replica.stale_reads,
+        states=replica.states,
+        visible_refs=access.visible_refs,
+        failures=base.failures,
+        metrics=base.metrics,
+        advertise=config.advertise,
+    )
+
+
+def _repository_routes(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    content: ContentParts,
+    lfs: LfsParts,
+    read_slots: ReadSlots,
+) -> list[Route]:
+    api = config.api
+    history = content.history
+    last_commits = LastCommits(history, base.memory)
+    locations = LocationResolver(content.visible_commits, history)
+    texts = FileTexts(history, lfs.files, base.memory, replica.states, api)
+    heads = ComparedHeads(
+        content.visible_commits, access.guard, replica.stale_reads, access.visible_refs
+    )
+    previews = MergePreviews(history, api, config.node)
+    downloads = Downloads(
+        blob_chunks=content.blob_chunks,
+        checked_files=replica.checked_files,
+        commits=content.visible_commits,
+        heads=heads,
+        history=history,
+        lfs_files=lfs.files,
+        memory=base.memory,
+        previews=previews,
+        reads=replica.reads,
+        slots=read_slots,
+        locations=locations,
+        api=api,
+    )
+    return [
+        *FolderPages(history, last_commits, replica.reads, locations, texts, api).routes(),
+        *FilePages(
+            history, last_commits, base.memory, replica.reads, locations, texts, api
+        ).routes(),
+        *downloads.routes(),
+        *LfsPage(history, lfs.files, replica.states, locations, api).routes(),
+        *HistoryPages(
+            content.visible_commits,
+            downloads,
+            heads,
+            history,
+            lfs.files,
+            previews,
+            replica.reads,
+            texts,
+            api,
+        ).routes(),
+        *RefLists(history, replica.states, access.visible_refs, api).routes(),
+        *SearchPage(content.visible_commits, history, replica.reads, api).routes(),
+    ]
