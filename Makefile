@@ -112,7 +112,7 @@ test-release:
 # docs/cli.md is not compared there: it has the usage lines of the newest click.
 test-lowest: BIN := $(LOWEST)/bin
 test-lowest: $(LOWEST)/.installed
-	$(PYTEST) --suites=lowest -k "not test_the_reference_is_current" $(TEST_ARGS)
+	$(PYTEST) --suites=lowest -k "not test_generated_cli_reference_is_up_to_date" $(TEST_ARGS)
 
 # `make test` again, with the newest Python, OpenSSL and git, and with git 3.0's defaults. It takes SUITES too.
 # Root becomes `nobody` in a user namespace, where it has no privilege but still owns its files. WITHOUT_ROOT= prevents that.

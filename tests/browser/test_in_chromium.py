@@ -32,7 +32,7 @@ def kind_of(url):
     return path.removeprefix("/-/")
 
 
-def test_clicks_lead_to_every_page_and_none_has_a_fault(visit):
+def test_every_page_is_reachable_by_clicks_and_renders_without_errors(visit):
     visitor = visit("/")
     tab, seen, to_leave = visitor.tab, {"/"}, [visitor.tab.url]
     visitor.inspect()
@@ -73,13 +73,13 @@ def test_clicks_lead_to_every_page_and_none_has_a_fault(visit):
     ],
     ids=lambda value: value[:20],
 )
-def test_a_repositorys_text_stays_text(visit, place, text):
+def test_hostile_repository_content_is_shown_as_plain_text(visit, place, text):
     visitor = visit(f"/{HOSTILE}.git/{place}")
     assert text in visitor.text()
     visitor.inspect()
 
 
-def test_a_forks_changed_words_and_notes_have_no_fault(visit, cluster, tmp_path):
+def test_fork_commit_with_word_diff_and_notes_renders_without_errors(visit, cluster, tmp_path):
     work, fork = WorkTree(tmp_path / "work"), f"agents/{'run' * 20}"
     work.commit("Start", {"a.py": 'if not safe:\n    run("one", 1)  # now\n', "b": "a b\n"})
     work.git("push", cluster.url("n1", "team/reviewed"), "main")
@@ -128,7 +128,7 @@ def test_right_to_left_letters_keep_their_order_and_reorder_nothing_else(visit, 
             assert edges == sorted(edges), (place, element.inner_html())
 
 
-def test_the_readme_shows_its_own_pictures(visit):
+def test_readme_shows_images_from_its_own_repository(visit):
     picture = visit(f"/{HOSTILE}").tab.get_by_alt_text("own picture")
     picture.scroll_into_view_if_needed()
     assert picture.evaluate("image => image.decode().then(() => image.naturalWidth)") == 40
@@ -143,7 +143,7 @@ def test_the_readme_shows_the_picture_for_the_theme(visit):
 
 
 @pytest.mark.parametrize("name", ["page.html", "picture.svg"])
-def test_a_raw_file_runs_nothing_and_loads_nothing(visit, name):
+def test_raw_file_runs_no_script_and_loads_no_resource(visit, name):
     visitor = visit(f"/{HOSTILE}.git/raw/main/{name}")
     assert visitor.tab.url.endswith(name)
     visitor.tab.goto("about:blank")
@@ -151,7 +151,7 @@ def test_a_raw_file_runs_nothing_and_loads_nothing(visit, name):
     visitor.faults[:] = [fault for fault in visitor.faults if "a dialog" in fault]
 
 
-def test_an_empty_repository_has_its_pages(visit):
+def test_pages_of_an_empty_repository_render(visit):
     visitor = visit(f"/{EMPTY}")
     assert "git push" in visitor.text()
     visitor.inspect()
@@ -160,7 +160,7 @@ def test_an_empty_repository_has_its_pages(visit):
     visitor.inspect()
 
 
-def test_an_outsider_sees_nothing_and_is_told_of_a_wrong_token(visit):
+def test_anonymous_user_sees_no_private_repository_and_a_wrong_token_is_refused(visit):
     visitor = visit("/", outsider=True)
     assert HOSTILE not in visitor.text()
     visitor.inspect()
@@ -217,7 +217,7 @@ def test_the_cluster_page_shows_the_backup_and_a_push_that_runs_on_another_node(
     visitor.inspect()
 
 
-def test_the_cluster_page_shows_by_itself_that_the_leader_died(visit, cluster):
+def test_cluster_page_refreshes_itself_and_shows_the_new_leader(visit, cluster):
     leader = cluster.leader(1)
     survivor = cluster.follower(1)
     visitor = visit("/-/cluster", node=survivor, outsider=True, scripts=False)
@@ -230,7 +230,7 @@ def test_the_cluster_page_shows_by_itself_that_the_leader_died(visit, cluster):
     won.filter(has_text=leader).first.wait_for()  # the others remember the dead node's election
 
 
-def test_without_a_majority_the_cluster_page_has_the_words_of_cluster_health(visit, cluster):
+def test_without_a_majority_the_cluster_page_shows_the_output_of_cluster_health(visit, cluster):
     survivor, *others = [name for name, node in cluster.nodes.items() if node.alive()]
     for name in others:
         cluster.kill(name)

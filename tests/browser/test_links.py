@@ -52,7 +52,7 @@ def expect_marks(tab, first, last):
     expect(tab.locator(f"#L{first} > a")).to_be_in_viewport()
 
 
-def test_marks_come_from_clicks_or_keys_and_survive_links_and_the_sign_in(arrive):
+def test_lines_selected_by_mouse_or_keyboard_stay_selected_across_links_and_sign_in(arrive):
     visitor = arrive("blob/main/a.txt#L60")
     tab = visitor.tab
     assert tab.url.endswith("#L60")
@@ -72,7 +72,7 @@ def test_marks_come_from_clicks_or_keys_and_survive_links_and_the_sign_in(arrive
     expect_marks(tab, 250, 251)
 
 
-def test_a_linked_line_shows_its_commit_and_leads_to_what_it_replaced(arrive):
+def test_linked_blame_line_shows_its_commit_and_links_to_its_previous_version(arrive):
     visitor = arrive("blame/main/a.txt?lines=200#L200")
     tab = visitor.tab
     for size in (tab.viewport_size, PHONE):
@@ -108,7 +108,7 @@ def test_a_menu_closes_when_the_reader_leaves_it(arrive):
     expect(downloads).to_be_visible()
 
 
-def test_a_phone_shows_whole_names_and_buttons_and_a_hit_is_easy_to_tap(arrive):
+def test_phone_layout_clips_no_name_or_button_and_search_results_are_tappable(arrive):
     visitor = arrive("")
     tab = visitor.tab
     tab.set_viewport_size(PHONE)

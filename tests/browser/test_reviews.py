@@ -89,7 +89,7 @@ def test_prose_runs_from_right_to_left_and_the_code_around_it_does_not(visit, cl
                 assert edges == sorted(edges), (place, element.inner_html())
 
 
-def test_an_error_page_and_the_ref_log_lead_on(visit):
+def test_error_page_links_to_the_ref_log_whose_commit_links_work(visit):
     visitor = visit(f"/{HOSTILE}.git/commit/{'1' * 40}")
     visitor.inspect()
     visitor.follow("Ref log")
@@ -99,7 +99,7 @@ def test_an_error_page_and_the_ref_log_lead_on(visit):
     assert navigation.value.status == 200
 
 
-def test_an_ended_session_says_so_and_back_shows_nothing_private(chromium, cluster):
+def test_after_sign_out_back_shows_nothing_private_and_the_old_cookie_is_refused(chromium, cluster):
     with (
         contextlib.closing(launch(chromium.browser_type, keeps_pages=True)) as browser,
         contextlib.closing(Visitor(browser)) as visitor,

@@ -236,7 +236,9 @@ def demo(tmp_path_factory):
         pytest.param(NEW, "transfer", marks=needs_openssh),
     ],
 )
-def test_each_step_gives_what_plain_git_gives(demo, with_plain_git, version, way, tmp_path):
+def test_each_step_has_the_same_result_as_with_a_plain_git_server(
+    demo, with_plain_git, version, way, tmp_path
+):
     with contextlib.ExitStack() as stack:
         week = Week(Cluster(demo, way, tmp_path, stack), tmp_path, version)
         for step, result in week.steps():

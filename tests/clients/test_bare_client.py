@@ -89,7 +89,7 @@ def index(pack: bytes, directory: Path) -> Path:
     return directory
 
 
-def test_a_clone_has_no_offsets_and_no_frames(
+def test_clone_gets_a_pack_without_ofs_deltas_or_side_band(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     pack = fetch(server, path, [work.head()], [])
@@ -100,7 +100,7 @@ def test_a_clone_has_no_offsets_and_no_frames(
 
 
 @pytest.mark.parametrize("behind", [1, 4])
-def test_a_fetch_stands_for_itself(
+def test_fetch_gets_a_self_contained_pack(
     server: EdgeUnderTest, work: WorkTree, path: str, behind: int, tmp_path: Path
 ) -> None:
     """`index-pack` without --fix-thin finds the base of every delta."""
@@ -113,7 +113,7 @@ def test_a_fetch_stands_for_itself(
     assert {line.split()[0] for line in new} <= {line.split()[0] for line in kinds.splitlines()}
 
 
-def test_offsets_are_sent_to_those_who_take_them(
+def test_client_that_offers_ofs_delta_gets_ofs_deltas(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     """The counter-check: this history has deltas that a bare client must not get."""
@@ -137,7 +137,7 @@ def test_frames_of_the_small_side_band_have_at_most_1000_bytes(
     assert hashlib.sha1(carried[:-20]).digest() == carried[-20:]
 
 
-def test_a_clone_that_fails_is_cut_off(
+def test_failed_clone_without_side_band_aborts_the_connection(
     server: EdgeUnderTest, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a band there is no word for a failure, and silence would be a complete answer."""
@@ -156,7 +156,7 @@ def test_a_clone_that_fails_is_cut_off(
     assert failed
 
 
-def test_a_push_of_whole_objects_is_taken_and_answered_with_silence(
+def test_push_without_report_status_succeeds_with_an_empty_response(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     """Without report-status there is no word for success: an empty answer."""
@@ -170,7 +170,9 @@ def test_a_push_of_whole_objects_is_taken_and_answered_with_silence(
     assert refs_of(server.url(other))["refs/heads/main"] == work.head()
 
 
-def test_a_refusal_is_an_err_line(server: EdgeUnderTest, work: WorkTree, path: str) -> None:
+def test_want_of_an_unknown_object_gets_an_err_line(
+    server: EdgeUnderTest, work: WorkTree, path: str
+) -> None:
     body = packet(f"want {'ab' * 20}\n".encode()) + b"0000" + packet(b"done\n")
     answer = request(server, "POST", f"/{path}/git-upload-pack", body, {"Content-Type": FETCH_TYPE})
     assert packets(answer.body)[0].startswith(f"ERR upload-pack: not our ref {'ab' * 20}".encode())

@@ -49,7 +49,7 @@ def fsck(repository: Path) -> None:
 
 
 @each_way()
-def test_it_creates_clones_pushes_fetches_and_is_told_what_is_refused(
+def test_client_can_clone_push_and_fetch_and_shows_why_a_push_is_refused(
     cluster: Cluster, client: Client, way: str, tmp_path: Path
 ) -> None:
     run = Program(client, tmp_path / "home", cluster.key if way == "ssh" else None)
@@ -98,7 +98,7 @@ def test_it_creates_clones_pushes_fetches_and_is_told_what_is_refused(
 
 
 @pytest.mark.parametrize("client", CLIENTS, ids=lambda client: client.name)
-def test_its_shallow_clone_of_thin_pushes_has_every_file(
+def test_shallow_clone_after_thin_pushes_has_every_file(
     cluster: Cluster, client: Client, tmp_path: Path
 ) -> None:
     """The clone needs all of the last push, whose stored pack has a delta before its base."""
@@ -118,7 +118,9 @@ def test_its_shallow_clone_of_thin_pushes_has_every_file(
 
 
 @pytest.mark.parametrize("client", CLIENTS, ids=lambda client: client.name)
-def test_it_says_what_is_wrong_with_a_url(cluster: Cluster, client: Client, tmp_path: Path) -> None:
+def test_client_reports_a_missing_repository_and_a_wrong_token(
+    cluster: Cluster, client: Client, tmp_path: Path
+) -> None:
     run = Program(client, tmp_path / "home")
     url = cluster.url("http", "n1", "no/such")
     assert client.missing in run("clone", url, tmp_path / "none", check=False).stdout

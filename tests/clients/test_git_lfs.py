@@ -87,7 +87,9 @@ def test_repo_info_shows_the_clone_urls(demo, client, path):
 
 
 @needs_openssh
-def test_a_token_from_ssh_works_on_another_node_and_ends_with_the_key(demo, client, path, tmp_path):
+def test_lfs_token_from_ssh_works_on_another_node_until_the_key_is_removed(
+    demo, client, path, tmp_path
+):
     ada = LfsUser(demo, client, "authenticate", tmp_path / "ada")
     host, _, port = demo.ssh["n2"].rpartition(":")
     command = [*ssh_command(ada.key), "-p", port, host, f"git-lfs-authenticate {path} upload"]

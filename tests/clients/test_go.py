@@ -29,14 +29,14 @@ def built(tmp_path, client):
     return project
 
 
-def test_the_page_prints_what_it_says(tmp_path):
+def test_documented_go_example_prints_the_documented_output(tmp_path):
     project = built(tmp_path, "connectgo")
     with Demo(tmp_path / "demo") as demo:
         nodes = ",".join(node.http for node in demo.nodes.values())
         assert run(project, "./app", NODES=nodes, QUOREPO_TOKEN=demo.token) == go_blocks()["text"]
 
 
-def test_nodes_admit_the_pings_of_the_grpc_example():
+def test_nodes_accept_the_keepalive_pings_of_the_grpc_example():
     (interval_s,) = re.findall(r"\{Time: (\d+) \* time.Second", go_blocks("grpcgo")["go"])
     interval_ms_min = dict(grpc_server._OPTIONS)["grpc.http2.min_ping_interval_without_data_ms"]
     assert int(interval_s) * 1000 > interval_ms_min
@@ -84,7 +84,7 @@ async def behind_links(project, demo):
             await app.communicate()
 
 
-async def test_the_grpc_example_leaves_silent_nodes_and_writes_once(tmp_path):
+async def test_grpc_example_fails_over_from_silent_nodes_without_duplicate_writes(tmp_path):
     """A second run of a write would fail, because its repository exists."""
     project = built(tmp_path, "grpcgo")
     paths = (f"team/{number}\n".encode() for number in itertools.count())

@@ -26,7 +26,7 @@ def address(tmp_path: Path) -> Iterator[str]:
         yield api.under_test.edge.config.listen.grpc
 
 
-def test_the_examples_run_and_answer_what_they_say(address: str) -> None:
+def test_documented_examples_give_the_documented_responses(address: str) -> None:
     grpcurl = installed("grpcurl")
     text = chapter("api-clients.md", "grpcurl")
     steps: list[tuple[str, Any]] = []

@@ -28,7 +28,7 @@ def ssh(tmp_path_factory):
 
 
 @pytest.mark.parametrize("transport", ["ssh", "http"])
-def test_it_pushes_a_file_after_a_checkout(ssh, tmp_path, transport):
+def test_jgit_pushes_an_lfs_file_after_an_lfs_checkout(ssh, tmp_path, transport):
     jars = installed("jgit/.complete").parent
     path = f"team/{transport}"
     lfs = Lfs(ssh.server.address, path)

@@ -98,7 +98,9 @@ def test_a_push_names_its_repository_and_every_changed_file(told, node):
         ("main", "1" * 40, [], ""),
     ],
 )
-def test_no_file_is_listed_unless_all_are(told, old, new, flags, head):
+def test_push_event_lists_no_commits_if_the_changed_files_cannot_all_be_listed(
+    told, old, new, flags, head
+):
     push = told(old, new)[0]
     assert [flag for flag in ("created", "deleted", "forced") if push[flag]] == flags
     assert (push["commits"], push["head_commit"]["message"]) == ([], head)
@@ -133,7 +135,7 @@ def test_a_large_push_lists_no_files(told, monkeypatch, limit):
     assert told("first", "main~")[0]["commits"] == []
 
 
-def test_a_repository_of_sha256(api, bodies, tmp_path):
+def test_push_event_of_a_sha256_repository_has_64_digit_oids(api, bodies, tmp_path):
     node, work = api.under_test, WorkTree(tmp_path / "work", object_format="sha256")
     request = CreateRepositoryRequest(path="long", object_format="OBJECT_FORMAT_SHA256")
     api.call(api.repositories.CreateRepository, request)
@@ -147,7 +149,7 @@ def test_a_repository_of_sha256(api, bodies, tmp_path):
     assert push["ref"] == "refs/heads/\\xff"
 
 
-def test_the_other_events(bodies):
+def test_ping_and_rename_events_are_parsed_and_pack_changes_are_not_sent(bodies):
     pinged = received(bodies.ping(APP, ID))["repository"]
     assert (pinged["full_name"], pinged["id"], pinged["node_id"]) == (APP, 2**52 - 1, ID)
     renamed = Event(kind=Event.KIND_REPOSITORY_RENAMED, old_path="team/old", new_path=APP)
@@ -157,7 +159,7 @@ def test_the_other_events(bodies):
     assert bodies.other(None, Event(kind=Event.KIND_PACKS_CHANGED)) is None
 
 
-def test_only_an_encoded_secret_is_decoded():
+def test_plain_secret_is_used_as_is_and_a_malformed_whsec_secret_is_refused():
     assert signing_key(b"plain") == b"plain"
     for secret in (b"whsec_", b"whsec_no base64"):
         with pytest.raises(InvalidArgument, match="base64"):

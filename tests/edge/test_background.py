@@ -146,7 +146,9 @@ def test_a_fatal_error_of_any_job_ends_the_process(node, fatal):
         "that beside a wait",
     ],
 )
-def test_other_ends_of_a_step_are_failures_too(node, request, error):
+def test_unexpected_exception_or_exception_group_in_a_step_counts_as_a_failure(
+    node, request, error
+):
     job, _ = failing_first(BackgroundJob(request.node.name, nothing, 0), error)
     with node.running(job):
         eventually(lambda: sample(node, SUCCESS, job))
@@ -176,7 +178,9 @@ def test_health_names_a_job_while_it_keeps_failing(node, client, caplog):
 
 
 @pytest.mark.parametrize("error", [Unavailable("no state yet"), NotDue("not yet")], ids=repr)
-def test_a_wait_is_logged_once_while_it_lasts_and_is_no_failure(node, caplog, error):
+def test_transient_error_is_logged_once_while_it_lasts_and_not_counted_as_a_failure(
+    node, caplog, error
+):
     job, left = failing_first(
         node.edge.maintenance.expiry.job(), error, error, error, None, error, error, None
     )
@@ -189,7 +193,9 @@ def test_a_wait_is_logged_once_while_it_lasts_and_is_no_failure(node, caplog, er
     assert sample(node, FAILURES, job) == failures
 
 
-def test_a_removed_token_ends_though_the_first_read_of_the_file_fails(node, tmp_path, monkeypatch):
+def test_removed_token_is_revoked_even_if_the_first_read_of_the_file_fails(
+    node, tmp_path, monkeypatch
+):
     path = tmp_path / "tokens"
     path.touch(0o600)
     path.write_text(f'admin = "{TOKEN}"\n')
@@ -207,7 +213,7 @@ def test_a_removed_token_ends_though_the_first_read_of_the_file_fails(node, tmp_
     assert not errors
 
 
-def test_a_token_ends_though_the_file_keeps_its_size_and_time(node, tmp_path):
+def test_users_file_is_reloaded_even_if_its_size_and_mtime_are_unchanged(node, tmp_path):
     path = tmp_path / "tokens"
     path.touch(0o600)
     file = users_file.UsersFile(path, users_file.FileUsers({"admin": TOKEN}))
@@ -225,7 +231,7 @@ def failing(node):
     return node.do(ask())
 
 
-def test_a_job_that_hangs_is_named_until_it_goes_on(node, fatal, caplog):
+def test_hung_job_is_reported_until_it_continues(node, fatal, caplog):
     released = asyncio.Event()
     job = BackgroundJob(
         "stuck", released.wait, 3600, starts_immediately=True, is_vital=True, hangs_after_s=0.01
@@ -238,7 +244,7 @@ def test_a_job_that_hangs_is_named_until_it_goes_on(node, fatal, caplog):
         assert failing(node) == fatal == []  # the pause between two steps is no hang
 
 
-def test_an_audit_that_cannot_write_is_named_and_ends_no_process(node, fatal, tmp_path):
+def test_audit_write_failure_is_reported_but_not_fatal(node, fatal, tmp_path):
     (folder := tmp_path / "audit").touch()
     trail = AuditTrail(folder, 2**20, node.edge.replica.disk, node.edge.base.clock.now_ms)
     trail.reads.count(Entry(action="fetch"))
@@ -249,7 +255,7 @@ def test_an_audit_that_cannot_write_is_named_and_ends_no_process(node, fatal, tm
     assert fatal == []
 
 
-def test_only_the_leader_takes_a_leaders_step(node):
+def test_leader_only_job_runs_only_on_the_leader(node):
     taken = []
 
     def job(group):

@@ -225,7 +225,7 @@ def test_a_file_that_is_inflated_after_the_cancel_is_freed(api, running, monkeyp
     assert freed.wait(PATIENCE_S)
 
 
-async def test_a_kept_error_does_not_keep_a_threads_result():
+async def test_stored_cancellation_error_does_not_keep_a_threads_result_in_memory():
     """A request keeps the error with which an admin or a revocation ended it."""
     threads, cancelled, results = FairThreads(1, "test"), threading.Event(), weakref.WeakSet()
     loop = asyncio.get_running_loop()

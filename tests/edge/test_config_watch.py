@@ -96,7 +96,7 @@ def commit_without_space(work):
     return made.stdout.strip()
 
 
-def test_the_next_push_is_checked_as_the_file_says_now(node, work):
+def test_changed_fsck_setting_applies_to_the_next_push(node, work):
     oid = commit_without_space(work)
     url = node.server.url("team/app")
     node.check(node.before + STRICT)
@@ -106,7 +106,7 @@ def test_the_next_push_is_checked_as_the_file_says_now(node, work):
     work.git("push", "--quiet", url, f"{oid}:refs/heads/main")
 
 
-def test_what_needs_a_restart_is_named_and_not_taken(node, caplog):
+def test_setting_that_needs_a_restart_is_logged_and_not_applied(node, caplog):
     node.check(node.before.replace("create_on_push = true", "create_on_push = false") + STRICT)
     assert node.severity() == "error"
     assert node.server.edge.config.push.create_on_push
@@ -135,7 +135,7 @@ def test_health_names_a_setting_for_as_long_as_it_waits_for_a_restart(node):
     "wrong",
     ["[git.fsck", '[git.fsck]\n"*" = { badTree = "ignore" }\n', "[no_such_section]\n"],
 )
-def test_a_file_that_is_wrong_is_told_once_and_changes_nothing(node, caplog, wrong):
+def test_invalid_config_file_is_logged_once_and_changes_nothing(node, caplog, wrong):
     node.check(node.before + STRICT)
     caplog.clear()
     for _ in range(2):
@@ -152,12 +152,12 @@ def test_a_file_that_is_wrong_is_told_once_and_changes_nothing(node, caplog, wro
     assert len(told(caplog)) == 2, "that it is right again is told too"
 
 
-def test_the_environment_goes_before_the_changed_file(node, monkeypatch):
+def test_environment_variables_override_the_changed_file(node, monkeypatch):
     monkeypatch.setenv("QUOREPO_GIT__FSCK", '{ "*" = { missingSpaceBeforeDate = "warn" } }')
     node.check(node.before + STRICT)
     assert node.severity() == "warn"
 
 
-def test_a_file_that_says_the_same_in_other_words_is_not_told(node, caplog):
+def test_comment_only_change_is_not_logged(node, caplog):
     node.check(f"# a comment\n{node.before}")
     assert told(caplog) == []

@@ -155,7 +155,7 @@ def _read(url: str) -> str:
         return str(response.read(), "utf-8")
 
 
-async def test_the_edge_serves_before_during_and_after_a_core_and_stops_in_order(
+async def test_edge_serves_with_or_without_its_core_process_and_stops_cleanly(
     config: NodeConfig, runtime_dir: Path, work: WorkTree
 ) -> None:
     url = f"http://admin:{TOKEN}@{config.listen.http}/team/app"
@@ -214,7 +214,7 @@ async def test_a_running_edge_follows_the_updates_of_a_secret_of_kubernetes(
     await core.close()
 
 
-async def test_a_running_edge_takes_what_the_changed_file_says_of_object_checks(
+async def test_running_edge_reloads_fsck_settings_from_the_changed_file(
     config: NodeConfig, runtime_dir: Path
 ) -> None:
     metrics = f"http://{config.listen.metrics}/metrics"

@@ -101,7 +101,7 @@ PACKS = {
 
 
 @pytest.mark.parametrize("key", PACKS)
-def test_a_pack_beyond_a_limit_is_refused_by_its_name(
+def test_pack_over_a_limit_is_refused_with_the_name_of_the_limit(
     server: EdgeUnderTest, path: str, key: str
 ) -> None:
     pack, oid = PACKS[key]
@@ -112,7 +112,7 @@ def test_a_pack_beyond_a_limit_is_refused_by_its_name(
     assert b"refs/tags" not in advertised(server, path)
 
 
-def test_the_refusal_of_a_large_file_leads_to_its_path(server, path, tmp_path) -> None:
+def test_large_file_refusal_gives_a_command_that_finds_its_path(server, path, tmp_path) -> None:
     def shell(line: str) -> subprocess.CompletedProcess[str]:
         command = ["sh", "-c", line]
         return subprocess.run(
@@ -126,7 +126,7 @@ def test_the_refusal_of_a_large_file_leads_to_its_path(server, path, tmp_path) -
     assert shell(refusal.split("`")[1]).stdout.endswith("4001 poster.psd\n")
 
 
-def test_a_pack_at_its_limits_is_taken(server: EdgeUnderTest, path: str) -> None:
+def test_pack_exactly_at_the_limits_is_accepted(server: EdgeUnderTest, path: str) -> None:
     for number, (pack, oid) in enumerate([chain(3), blobs(b"\0" * 4000)]):
         name = f"refs/tags/{number}"
         answer = push(server, path, commands(f"{ZERO} {oid.hex()} {name}") + pack)
@@ -168,7 +168,7 @@ COMMAND_LISTS = [
 
 
 @pytest.mark.parametrize(("key", "names", "options"), COMMAND_LISTS)
-def test_a_command_list_beyond_a_limit_is_refused_by_its_name(
+def test_command_list_over_a_limit_is_refused_with_the_name_of_the_limit(
     server: EdgeUnderTest, path: str, key: str, names: list[str], options: list[str]
 ) -> None:
     pack, oid = blobs(b"content")
@@ -207,7 +207,7 @@ FETCHES = [
 
 @pytest.mark.parametrize("version", [0, 2])
 @pytest.mark.parametrize(("key", "lines"), FETCHES)
-def test_a_fetch_beyond_a_limit_is_refused_by_its_name(
+def test_fetch_over_a_limit_is_refused_with_the_name_of_the_limit(
     server: EdgeUnderTest, path: str, key: str, lines: list[str], version: int
 ) -> None:
     pack, oid = blobs(b"content")
@@ -224,7 +224,7 @@ def test_nested_filters_within_the_limit_are_served(server: EdgeUnderTest, path:
     assert b"PACK" in fetch(server, path, f"want {oid.hex()}", nested, "done").body
 
 
-def test_a_request_has_one_command(server: EdgeUnderTest, path: str) -> None:
+def test_second_command_in_one_request_is_refused(server: EdgeUnderTest, path: str) -> None:
     pack, oid = blobs(b"content")
     push(server, path, commands(f"{ZERO} {oid.hex()} refs/tags/x") + pack)
     one = packet(b"command=ls-refs") + b"0000"
@@ -235,7 +235,7 @@ def test_a_request_has_one_command(server: EdgeUnderTest, path: str) -> None:
     assert f"{oid.hex()} refs/tags/x".encode() in answer.body
 
 
-def test_more_builds_than_slots_wait_until_their_queue_is_full(
+def test_fetches_queue_for_a_slot_and_are_refused_when_the_queue_is_full(
     server: EdgeUnderTest, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pack, oid = blobs(b"content")

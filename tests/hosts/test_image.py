@@ -41,7 +41,7 @@ def as_ada(guest, script):
     return guest.run(f"cd {CHECKOUT}; runuser -u ada -- bash -exc {shlex.quote(script)}")
 
 
-def test_the_steps_lead_to_three_healthy_containers_and_a_push(guest):
+def test_documented_steps_give_three_healthy_containers_that_accept_a_push(guest):
     page = (ROOT / "deploy/README.md").read_text(encoding="utf-8")
     as_ada(guest, "".join(re.findall(r"(?ms)^```sh\n(.*?)^```", page)))
     assert as_ada(guest, "git -C ~/git-cluster/copy log --format=%s") == "first commit"

@@ -142,12 +142,12 @@ def site(deployed):
         node_logs.search(f"the journal of {machine}", journal)
 
 
-def test_the_check_of_the_guide_passes(deployed):
+def test_cluster_check_from_the_deployment_guide_passes(deployed):
     options = f"--large-push 2MiB --max-outage {30 * SLOWER}s --url"
     deployed.follow(chapter("deployment.md", "6. Check the cluster").replace("--url", options))
 
 
-def test_the_leader_loses_power_and_boots_with_a_wrong_clock(site):
+def test_no_push_is_lost_when_the_leader_loses_power_and_boots_with_a_wrong_clock(site):
     user = site.user
     with user.working(site.machines):
         user.wait_for_pushes(site.machines)
@@ -168,7 +168,7 @@ def test_the_leader_loses_power_and_boots_with_a_wrong_clock(site):
     site.check()
 
 
-def test_all_lose_power_right_after_an_answer(site):
+def test_acknowledged_pushes_survive_a_power_cut_of_all_machines(site):
     user = site.user
     with user.working(site.machines):
         together(lambda machine: machine.run("echo data > /unsynced"), site.machines)

@@ -136,7 +136,7 @@ def push(tree, check=True):
     return tree.git("push", "origin", "main", check=check, timeout_s=4 * SLOW_S)
 
 
-def test_the_start_returns_when_the_node_listens(started):
+def test_systemctl_start_returns_once_the_node_listens(started):
     _, sockets = started
     assert {"7420", "7421", "7422", "7423"} <= set(re.findall(r":(\d+) ", sockets))
 
@@ -148,7 +148,7 @@ def test_the_node_turns_the_watchdog_on_and_feeds_it(node):
     eventually(lambda: node.run(f"{show} WatchdogTimestampMonotonic") != fed_at)
 
 
-def test_a_reload_restarts_nothing_and_the_journal_knows_errors(node):
+def test_reload_restarts_no_process_and_a_bad_config_is_logged_at_error_priority(node):
     before = node.processes()
     node.run("systemctl reload quorepo")
     eventually(lambda: "certificates for changes" in node.journal("--priority info..info"))
@@ -165,7 +165,7 @@ def test_a_reload_restarts_nothing_and_the_journal_knows_errors(node):
     assert node.processes() == before
 
 
-def test_a_push_that_cannot_fit_is_refused_and_the_node_goes_on(node, tmp_path, path):
+def test_push_above_the_memory_limit_is_refused_and_the_node_keeps_serving(node, tmp_path, path):
     assert node.run(f"cat {CGROUP}/memory.max") == str(512 * MIB)
     count_kills = f"grep oom_kill {CGROUP}/memory.events"
     before, kills = node.processes(), node.run(count_kills)

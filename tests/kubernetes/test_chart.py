@@ -163,7 +163,7 @@ def test_the_chart_has_the_only_copy_of_the_alerts_and_dashboards():
         assert (ROOT / "deploy" / name).resolve(strict=True) == CHART.resolve() / "files" / name
 
 
-def test_helm_finds_no_fault(control_plane):
+def test_helm_lint_passes(control_plane):
     control_plane.helm("lint", "--strict", CHART, "-f", "-", stdin=json.dumps(EVERYTHING))
 
 
@@ -190,7 +190,7 @@ def test_the_api_server_takes_the_chart_and_every_pod_is_restricted(release, val
     assert 'violates PodSecurity "restricted:latest": privileged' in refused.stderr
 
 
-def test_secrets_and_record_survive_a_new_chart_a_rollback_and_a_reinstall(release, tmp_path):
+def test_secrets_and_cluster_configmap_survive_upgrade_rollback_and_reinstall(release, tmp_path):
     release.helm("install")
     secrets = release.data("secret", "git-quorepo-secrets")
     release.fill_record()
@@ -216,7 +216,7 @@ def test_secrets_and_record_survive_a_new_chart_a_rollback_and_a_reinstall(relea
     assert "records a cluster, but its Secret git-quorepo-secrets is missing" in refused.stderr
 
 
-def test_a_new_size_is_refused_before_any_hook_runs(release):
+def test_changed_volume_size_is_refused_before_any_hook_runs(release):
     values = {"persistence": {"size": "1.5Ti"}}  # the API server spells it 1536Gi
     release.helm("install", values=values)
     release.helm("upgrade", values=values)
@@ -239,9 +239,7 @@ def machines_min(release):
         ({"spread": {"hosts": "ScheduleAnyway"}}, None, "Two voters may share a machine"),
     ],
 )
-def test_voters_need_three_machines_unless_they_are_scheduled_anyway(
-    release, values, minimum, note
-):
+def test_voters_need_three_machines_unless_schedule_anyway_is_set(release, values, minimum, note):
     assert note in release.helm("install", values=values).stdout
     assert machines_min(release) == minimum
 
@@ -265,7 +263,7 @@ def test_an_installation_of_a_released_chart_upgrades(release, tmp_path, version
 
 
 @pytest.mark.parametrize("values", [{}, {"keepClaims": False}, {"keepClaims": True}], ids=str)
-def test_a_rendering_upgrades_the_last_release_and_protects_its_claims_by_default(
+def test_helm_template_output_upgrades_the_last_release_and_protects_pvcs_by_default(
     release, tmp_path, values
 ):
     for chart in (with_the_chart_of("0.15.0", release, tmp_path), release):
@@ -277,7 +275,7 @@ def test_a_rendering_upgrades_the_last_release_and_protects_its_claims_by_defaul
     assert ({"name": "QUOREPO_KEEP_CLAIM", "value": "data-$(POD)"} in hold["env"]) == (not values)
 
 
-def test_the_claims_of_a_new_install_can_be_kept_from_argo_cd(everything):
+def test_pvcs_of_a_new_install_can_be_protected_from_deletion_by_argo_cd(everything):
     (claim,) = only(everything, "StatefulSet")["spec"]["volumeClaimTemplates"]
     assert "Delete=false" in claim["metadata"]["annotations"]["argocd.argoproj.io/sync-options"]
 
@@ -290,7 +288,7 @@ def test_the_claims_of_a_new_install_can_be_kept_from_argo_cd(everything):
         ({"config": {"advertise": {"ssh_address": "own:2222"}}}, "own:2222"),
     ],
 )
-def test_pages_name_an_ssh_address_that_clients_reach(offline, tmp_path, values, address):
+def test_nodes_advertise_an_ssh_address_that_clients_can_reach(offline, tmp_path, values, address):
     outside = {"publicUrl": "https://git.example.com", "ssh": {"enabled": True, "port": 22}}
     assert node_config(offline.render(outside | values), tmp_path).advertise.ssh_address == address
 
@@ -301,7 +299,7 @@ def test_pods_with_full_disks_stay_ready_for_reads(everything):
     assert node["readinessProbe"]["httpGet"]["path"] == "/readyz?service=best"
 
 
-def test_no_ingress_ends_a_call_that_is_silent_for_minutes(everything):
+def test_ingress_read_timeouts_allow_minutes_of_silence(everything):
     timeouts = [
         one["metadata"]["annotations"]["nginx.ingress.kubernetes.io/proxy-read-timeout"]
         for key, one in everything.items()
@@ -310,7 +308,7 @@ def test_no_ingress_ends_a_call_that_is_silent_for_minutes(everything):
     assert sorted(map(int, timeouts)) == [600, 3600]
 
 
-def test_the_expiry_has_a_home_that_any_user_can_read(offline):
+def test_expiry_cronjob_sets_home_to_tmp_unless_overridden(offline):
     values = {"expire": {"enabled": True}, "config": {"backup": {"url": "s3://a/b"}}}
     for more, home in (([], "/tmp"), ([{"name": "HOME", "value": "/own"}], "/own")):
         job = only(offline.render(values | {"extraEnv": more}), "CronJob")["spec"]["jobTemplate"]
@@ -331,9 +329,7 @@ def test_an_install_that_would_leave_members_without_a_pod_is_refused(release):
     release.helm("install", values={"replicas": 4})
 
 
-def test_the_hook_checks_the_configuration_and_needs_nothing_that_the_upgrade_brings(
-    offline, tmp_path
-):
+def test_upgrade_hook_checks_the_config_without_objects_that_the_upgrade_creates(offline, tmp_path):
     extra = [
         {"name": kind, "valueFrom": {kind: {"name": "new", "key": "a"}}}
         for kind in ("secretKeyRef", "configMapKeyRef")
@@ -354,7 +350,7 @@ def test_the_hook_checks_the_configuration_and_needs_nothing_that_the_upgrade_br
     run_quorepo(*check["args"], environment=environment_of(check) | {"QUOREPO_CONFIG": str(path)})
 
 
-def test_a_rendering_without_lookup_never_replaces_the_secrets_or_the_record(release):
+def test_reapplied_helm_template_output_never_replaces_secrets_or_cluster_configmap(release):
     release.submit("apply", release.render({}, "--no-hooks").values())
     secrets = release.data("secret", "git-quorepo-secrets")
     release.fill_record()
@@ -364,14 +360,14 @@ def test_a_rendering_without_lookup_never_replaces_the_secrets_or_the_record(rel
     assert release.data("configmap", "git-quorepo-cluster") == RECORD["data"]
 
 
-def test_no_release_holds_a_command_that_a_rollback_would_repeat(release):
+def test_maintenance_command_is_refused_by_helm_install_and_upgrade(release):
     values = {"maintenance": {"pod": "git-quorepo-0", "command": "restore --yes"}}
     assert "only for `helm template`" in release.helm("install", values=values, check=False).stderr
     release.helm("install")
     assert "only for `helm template`" in release.helm("upgrade", values=values, check=False).stderr
 
 
-def test_the_expiry_has_neither_the_nodes_credentials_nor_their_secret(everything):
+def test_expiry_cronjob_gets_neither_the_nodes_credentials_nor_their_secret(everything):
     pod = only(everything, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     assert pod["serviceAccountName"] == "git-quorepo-expire"
     for container in pod["containers"]:
@@ -379,7 +375,7 @@ def test_the_expiry_has_neither_the_nodes_credentials_nor_their_secret(everythin
     assert {one["name"] for one in pod["volumes"]} == {"tmp", "admin", "keys", "archive"}
 
 
-def test_a_second_site_founds_nothing_and_may_be_one_pod(offline, tmp_path):
+def test_second_site_joins_instead_of_bootstrapping_and_may_have_one_pod(offline, tmp_path):
     config = node_config(offline.render({"join": ["a.test:7423"], "replicas": 1}), tmp_path)
     assert (config.cluster.join, config.cluster.bootstrap_expect) == (["a.test:7423"], None)
 
@@ -389,7 +385,7 @@ def test_with_an_existing_secret_each_rendering_is_the_same(offline, everything)
     assert "Secret" not in {kind for kind, _ in everything}
 
 
-def test_a_node_takes_the_secrets_and_gets_no_token(offline, tmp_path):
+def test_node_accepts_the_generated_secrets_and_mounts_no_plaintext_token(offline, tmp_path):
     objects = offline.render()
     made = {key: base64.b64decode(value) for key, value in only(objects, "Secret")["data"].items()}
     for key, value in made.items():
@@ -431,7 +427,7 @@ def test_a_node_may_annotate_the_claims_of_its_release_and_no_others(release):
     assert not may("update", "other")
 
 
-def test_the_manual_puts_an_extended_ca_into_the_immutable_record(release, tmp_path):
+def test_documented_steps_put_an_extended_ca_into_the_immutable_configmap(release, tmp_path):
     release.helm("install")
     release.fill_record()
     (block,) = (one for one in page("certificates.md").split("```") if "replace --force" in one)
@@ -446,7 +442,7 @@ def test_the_manual_puts_an_extended_ca_into_the_immutable_record(release, tmp_p
     assert release.data("configmap", "git-quorepo-cluster") == extended
 
 
-def test_a_release_has_fronts_only_if_its_values_ask(offline, everything, tmp_path):
+def test_front_processes_are_off_unless_the_values_enable_them(offline, everything, tmp_path):
     large = offline.render({"resources": {"limits": {"cpu": "16", "memory": "32Gi"}}})
     assert node_config(large, tmp_path).workers.fronts == 0
     assert node_config(everything, tmp_path).workers.fronts == "auto"
@@ -467,7 +463,7 @@ def test_the_node_reads_the_values_as_they_were_written(everything, tmp_path):
     assert pod["terminationGracePeriodSeconds"] == 10 + 300 + 30
 
 
-def test_a_new_configuration_restarts_the_pods_and_a_new_size_does_not(offline):
+def test_config_change_restarts_the_pods_and_a_replica_count_change_does_not(offline):
     def template(values):
         return only(offline.render(values), "StatefulSet")["spec"]["template"]
 
@@ -476,7 +472,7 @@ def test_a_new_configuration_restarts_the_pods_and_a_new_size_does_not(offline):
     assert template({"config": {"workers": {"count": 4}}}) != usual
 
 
-def test_the_hold_adds_one_variable_and_no_key_that_an_older_image_refuses(offline):
+def test_hold_level_value_only_adds_one_environment_variable(offline):
     usual, held = (
         only(offline.render(values), "StatefulSet")["spec"]["template"]
         for values in ({}, {"holdLevel": True})
@@ -491,7 +487,7 @@ def test_every_pod_gets_the_labels_and_annotations_of_the_values(everything):
         assert EVERYTHING["podAnnotations"].items() <= pod["metadata"]["annotations"].items()
 
 
-def test_only_nodes_get_traffic_and_count_for_the_budget(everything):
+def test_services_and_disruption_budget_select_only_node_pods(everything):
     selectors = [one["spec"]["selector"] for key, one in everything.items() if key[0] == "Service"]
     budget = only(everything, "PodDisruptionBudget")["spec"]
     assert budget["maxUnavailable"] == 1
@@ -508,7 +504,7 @@ def test_only_nodes_get_traffic_and_count_for_the_budget(everything):
         assert own["from"][0]["podSelector"]["matchLabels"].items() <= labels
 
 
-def test_prometheus_gets_the_alerts_and_the_job_that_they_expect(everything, tmp_path):
+def test_prometheus_gets_the_alert_rules_and_the_job_label_that_they_expect(everything, tmp_path):
     rules = yaml.load((ROOT / "deploy/prometheus/quorepo.rules.yml").read_text(), yaml.CSafeLoader)
     assert only(everything, "PrometheusRule")["spec"] == rules
     dashboards = everything["ConfigMap", "git-quorepo-dashboards"]["data"]
@@ -534,7 +530,7 @@ def test_a_certificate_for_the_api_covers_the_nodes_and_the_services(everything)
     }  # fmt: skip
 
 
-def test_the_values_on_the_page_work(offline, tmp_path):
+def test_documented_values_work(offline, tmp_path):
     values = {}
     for block in re.findall(r"^```yaml\n(.*?)^```", page("kubernetes.md"), re.DOTALL | re.M):
         if not block.startswith("# far.yaml"):  # another release
@@ -547,7 +543,7 @@ def test_the_values_on_the_page_work(offline, tmp_path):
     assert "git.example.com" in config.grpc.tls.names
 
 
-def test_the_notes_print_the_commands_that_the_page_has(offline):
+def test_helm_notes_print_the_documented_commands(offline):
     """The story runs those of the page."""
     notes = offline.helm("install", "--dry-run=client").stdout.partition("first push:\n\n")[2]
     commands = [line.strip() for line in notes.partition("\n\n")[0].splitlines()]

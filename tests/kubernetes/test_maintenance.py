@@ -113,7 +113,7 @@ def paste_again(reader, *headings):
         assert "deleted" not in printed
 
 
-def test_a_command_refuses_beside_a_running_node(reader):
+def test_offline_command_is_refused_while_the_node_runs(reader):
     for command, refusal in {
         "restore --yes": "a node or another restore runs on",
         "cluster recover --force": "a node runs on",
@@ -138,7 +138,7 @@ def test_one_node_is_exported_while_the_others_take_pushes(reader):
     wait_for_three_voters(reader)
 
 
-def test_a_node_with_the_note_of_a_disk_error_starts_once_the_note_is_cleared(reader):
+def test_node_with_a_disk_error_marker_starts_once_the_marker_is_cleared(reader):
     (volume(reader, "data-git-quorepo-1") / "data/disk-error").write_text("at noon: a test\n")
 
     def has_refused():
@@ -151,7 +151,7 @@ def test_a_node_with_the_note_of_a_disk_error_starts_once_the_note_is_cleared(re
     wait_for_three_voters(reader)
 
 
-def test_the_expiry_deletes_with_credentials_of_its_own(reader):
+def test_expiry_cronjob_deletes_with_its_own_credentials(reader):
     gone = URL.replace("hello", "gone")
     reader.type("quorepo tier enable --yes && quorepo repo create team/gone")
     push(reader, gone)

@@ -75,7 +75,7 @@ def check_spread_and_budget(reader):
     assert "disruption budget" in evict("git-quorepo-1").stderr
 
 
-def test_own_secrets_and_certificates_serve_through_a_shrink_and_a_reinstall(tmp_path):
+def test_user_supplied_secrets_and_certificates_survive_scale_down_and_reinstall(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         (reader.home / "git.yaml").write_text(yaml.safe_dump(VALUES))
         token = "the-token-of-prometheus"
@@ -114,7 +114,7 @@ def test_own_secrets_and_certificates_serve_through_a_shrink_and_a_reinstall(tmp
         check_spread_and_budget(reader)
 
 
-def test_pods_behind_client_certificates_turn_ready_and_a_drain_joins_no_two(tmp_path):
+def test_pods_with_mtls_become_ready_and_a_drain_never_colocates_two(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         next(reader.steps("Install"))  # writes git.yaml
         reader.type(f"kubectl taint node machine-{{3,4,5}} {CORDON}")
@@ -139,7 +139,7 @@ def test_pods_behind_client_certificates_turn_ready_and_a_drain_joins_no_two(tmp
         assert pod()["spec"]["nodeName"] == machine
 
 
-def test_one_machine_keeps_its_majority_under_the_default_spread_and_can_opt_out(tmp_path):
+def test_single_machine_runs_two_pods_by_default_and_all_with_schedule_anyway(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         next(reader.steps("Install"))  # writes git.yaml
         reader.type(f"kubectl taint node machine-{{1,2,3,4,5}} {CORDON}")

@@ -37,7 +37,7 @@ SPEC = {
 }  # fmt: skip
 
 
-def test_a_field_that_the_stand_in_would_ignore_is_named():
+def test_unsupported_pod_field_is_reported():
     assert list(unknown(SPEC)) == []
     strange = {**SPEC, "dnsPolicy": "None", "containers": [{**CONTAINER, "stdin": True}]}
     assert sorted(unknown(strange)) == ["spec.containers.stdin", "spec.dnsPolicy=None"]

@@ -63,7 +63,7 @@ def refuse_a_wrong_configuration(reader):
     assert nodes["metadata"]["generation"] == 1
 
 
-def test_install_push_as_the_notes_say_and_upgrade_under_pushes(tmp_path):
+def test_documented_install_first_push_and_upgrade_under_pushes_work(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         reader.follow("Install")
         notes = reader.plane.helm("get", "notes", "git", "-n", "git").stdout
@@ -98,7 +98,7 @@ def restore(reader):
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_the_whole_life_of_a_cluster(tmp_path):
+def test_cluster_survives_scaling_upgrade_volume_loss_restore_and_reinstall(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         reader.follow("Install", "The first push")
         with reader.pushing(URL) as failures:
@@ -124,7 +124,7 @@ def test_the_whole_life_of_a_cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_destroyed_cluster_gives_way_to_a_new_one_with_a_secret_of_the_user(tmp_path):
+def test_new_cluster_installs_with_an_existing_secret_after_an_uninstall(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         reader.follow("Install", "Uninstall", "Argo CD and Flux")
         reader.type(f"{INSTALL} --set existingSecret=git-secrets")
@@ -134,7 +134,7 @@ def test_a_destroyed_cluster_gives_way_to_a_new_one_with_a_secret_of_the_user(tm
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_three_lost_volumes_beside_two_silent_members_found_no_second_cluster(tmp_path):
+def test_three_empty_pods_bootstrap_no_second_cluster_while_two_members_are_cut_off(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         reader.follow("Install", "The first push")
         grow(reader)
@@ -165,7 +165,7 @@ def test_three_lost_volumes_beside_two_silent_members_found_no_second_cluster(tm
         check_cluster(reader, 5)
 
 
-def test_a_test_follows_each_section_that_has_commands():
+def test_every_documented_section_with_commands_has_a_test():
     tests = "".join(file.read_text() for file in Path(__file__).parent.glob("test_*.py"))
     with_commands = [name for name, blocks in sections().items() if "console" in dict(blocks)]
     assert len(with_commands) > 10

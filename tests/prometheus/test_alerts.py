@@ -34,17 +34,17 @@ def pushes(result, values):
     return {f'quorepo_pushes_total{{instance="n1",job="quorepo",result="{result}"}}': values}
 
 
-def test_nodes_of_two_clusters_in_one_job_are_told_even_if_none_knows_the_other(tmp_path):
+def test_two_cluster_ids_in_one_scrape_job_raise_an_alert(tmp_path):
     series = {**node("n1"), **node("n2"), **member("n1", "a"), **member("n2", "b")}
     check_alerts(tmp_path, series, {"QuorepoTwoClusters": (MINUTE, None)})
 
 
-def test_a_node_that_sees_another_cluster_tells_of_it(tmp_path):
+def test_node_that_sees_another_cluster_raises_an_alert(tmp_path):
     series = {**node("n1"), **problem("n1", "second_cluster")}
     check_alerts(tmp_path, series, {"QuorepoTwoClusters": (MINUTE, None)})
 
 
-def test_two_clusters_in_two_jobs_are_two_clusters_and_one_that_is_down_is_one(tmp_path):
+def test_separate_scrape_jobs_raise_no_two_clusters_alert_and_a_down_job_alerts_once(tmp_path):
     series = {**node("n1"), **node("n1", "quorepo-berlin")}
     for name in ("n1", "n2"):
         series |= {f'up{{instance="{name}",job="quorepo-paris"}}': f"0{ALWAYS}"}
@@ -53,13 +53,13 @@ def test_two_clusters_in_two_jobs_are_two_clusters_and_one_that_is_down_is_one(t
 
 
 @pytest.mark.parametrize(("silent", "alert"), [(0, "QuorepoScrapeFails"), (1, "QuorepoNodeDown")])
-def test_a_failed_scrape_means_a_node_is_down_only_if_the_others_miss_one(tmp_path, silent, alert):
+def test_failed_scrape_alerts_as_node_down_only_if_peers_also_miss_a_node(tmp_path, silent, alert):
     series = node("n1") | problem("n1", "node_silent", silent)
     series['up{instance="n2",job="quorepo"}'] = f"0{ALWAYS}"
     check_alerts(tmp_path, series, {alert: (2 * MINUTE, None)})
 
 
-def test_a_wrong_time_on_all_nodes_is_told(tmp_path):
+def test_wrong_time_on_all_nodes_raises_an_alert(tmp_path):
     name = "quorepo_background_job_success_timestamp_seconds"
     name += '{instance="n1",job="quorepo",name="health"}'
     series = node("n1") | problem("n1", "log_time_ahead") | {name: f"90000{ALWAYS}"}
@@ -67,19 +67,19 @@ def test_a_wrong_time_on_all_nodes_is_told(tmp_path):
     check_alerts(tmp_path, series, expected)
 
 
-def test_fenced_nodes_are_told(tmp_path):
+def test_fenced_nodes_raise_alerts(tmp_path):
     series = node("n1") | problem("n1", "superseded") | problem("n1", "no_lease")
     check_alerts(
         tmp_path, series, {"QuorepoSuperseded": (0, None), "QuorepoNoLease": (MINUTE, None)}
     )
 
 
-def test_pushes_that_fail_again_and_again_are_told(tmp_path):
+def test_repeatedly_failing_pushes_raise_an_alert(tmp_path):
     series = {**node("n1"), **pushes("ok", "0+9x100"), **pushes("failed", "0+1x100")}
     check_alerts(tmp_path, series, {"QuorepoPushesFail": (3 * MINUTE + 15, None)})
 
 
-def test_dropped_log_lines_are_told(tmp_path):
+def test_dropped_log_lines_raise_an_alert(tmp_path):
     name = 'quorepo_log_lines_dropped_total{instance="n1",job="quorepo"}'
     check_alerts(tmp_path, {**node("n1"), name: "0+9x100"}, {"QuorepoLogLinesDropped": (15, None)})
 
@@ -89,7 +89,7 @@ def test_a_killed_hung_process_raises_an_alert(tmp_path):
     check_alerts(tmp_path, {**node("n1"), name: "0+1x100"}, {"QuorepoProcessHung": (15, None)})
 
 
-def test_refusals_as_busy_are_told_and_a_queue_that_moves_is_not(tmp_path):
+def test_busy_refusals_raise_an_alert_and_a_long_queue_does_not(tmp_path):
     name = 'quorepo_busy_refusals_total{instance="n1",job="quorepo",limit="push.wait_s"}'
     queues = node("n1", quorepo_workers_queue=62, quorepo_pushes_waiting=64)
     fires = {"QuorepoClientsRefusedAsBusy": (5 * MINUTE + 15, None)}
@@ -97,14 +97,14 @@ def test_refusals_as_busy_are_told_and_a_queue_that_moves_is_not(tmp_path):
     check_alerts(tmp_path, {**queues, name: "0x100"}, {})
 
 
-def test_a_callback_that_keeps_failing_is_told_and_its_refusals_are_not(tmp_path):
+def test_failing_callback_raises_an_alert_and_its_denials_do_not(tmp_path):
     name = 'quorepo_callbacks_total{instance="n1",job="quorepo",kind="push",result="%s"}'
     fires = {"QuorepoCallbacksFail": (3 * MINUTE + 15, None)}
     check_alerts(tmp_path, {**node("n1"), name % "failed": "0+1x100"}, fires)
     check_alerts(tmp_path, {**node("n1"), name % "no": "0+1x100"}, {})
 
 
-def test_pushes_that_fail_once_or_break_a_rule_are_not(tmp_path):
+def test_rejected_pushes_and_one_burst_of_failures_raise_no_alert(tmp_path):
     series = {
         **node("n1"),
         **pushes("ok", "0+9x100"),
@@ -114,18 +114,18 @@ def test_pushes_that_fail_once_or_break_a_rule_are_not(tmp_path):
     check_alerts(tmp_path, series, {})
 
 
-def test_nodes_that_service_discovery_lost_are_missed(tmp_path):
+def test_nodes_dropped_by_service_discovery_raise_an_alert(tmp_path):
     """No node is left, and so no `up` that could be 0."""
     series = dict.fromkeys((*node("n1"), *node("n2")), "1x4 stale")
     check_alerts(tmp_path, series, {"QuorepoNotScraped": (5 * MINUTE, None)}, begins_s=75)
 
 
-def test_a_prometheus_without_any_node_says_so(tmp_path):
+def test_prometheus_that_scrapes_no_node_raises_an_alert(tmp_path):
     other = {'up{instance="n1",job="node"}': f"1{ALWAYS}"}
     check_alerts(tmp_path, other, {"QuorepoNotScraped": (5 * MINUTE, None)})
 
 
-def test_one_node_that_is_cut_off_is_no_outage(tmp_path):
+def test_one_partitioned_node_raises_no_outage_alert(tmp_path):
     series = {
         **node("n1"), **problem("n1", "node_silent"),
         **node("n2"), **problem("n2", "node_silent"),
@@ -136,7 +136,7 @@ def test_one_node_that_is_cut_off_is_no_outage(tmp_path):
     check_alerts(tmp_path, series, fires)
 
 
-def test_two_nodes_that_are_meant_to_be_two_are_no_degraded_cluster(tmp_path):
+def test_healthy_two_node_cluster_raises_no_alert(tmp_path):
     """Neither may fail, and whoever made them two knows that."""
     series = {**node("n1"), **node("n2")}
     for name in ("n1", "n2"):
@@ -144,14 +144,14 @@ def test_two_nodes_that_are_meant_to_be_two_are_no_degraded_cluster(tmp_path):
     check_alerts(tmp_path, series, {})
 
 
-def test_a_connection_is_missed_only_with_a_node_that_answers(tmp_path):
+def test_lost_peer_connection_alerts_only_if_the_peer_is_up(tmp_path):
     lost = {'quorepo_peer_connected{instance="n1",job="quorepo",peer="n2"}': f"0{ALWAYS}"}
     check_alerts(tmp_path, {**node("n1"), **lost}, {})
     series = {**node("n1"), **lost, **problem("n1", "disconnected")}
     check_alerts(tmp_path, series, {"QuorepoPeerDisconnected": (MINUTE, None)})
 
 
-def test_each_problem_of_the_backup_is_told(tmp_path):
+def test_each_backup_problem_raises_its_alert(tmp_path):
     for kind, alert, minutes in (
         ("backup_behind", "QuorepoBackupOld", 2),
         ("backup_failing", "QuorepoBackupFails", 10),
@@ -164,14 +164,14 @@ def test_each_problem_of_the_backup_is_told(tmp_path):
         check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})
 
 
-def test_a_configuration_that_stays_wrong_is_told_and_a_half_written_one_is_not(tmp_path):
+def test_repeated_config_reload_failures_raise_an_alert_and_a_single_one_does_not(tmp_path):
     series = 'quorepo_config_reloads_total{instance="n1",job="quorepo",result="failed"}'
     check_alerts(tmp_path, {**node("n1"), series: "0x4 1x100"}, {})
     fires = {"QuorepoConfigurationWrong": (2 * MINUTE + 15, None)}
     check_alerts(tmp_path, {**node("n1"), series: "0+3x100"}, fires)
 
 
-def test_settings_that_differ_for_longer_than_a_rolling_change_are_told(tmp_path):
+def test_settings_that_differ_between_nodes_for_15_minutes_raise_an_alert(tmp_path):
     series = node("n1") | problem("n1", "settings_differ")
     check_alerts(tmp_path, series, {"QuorepoSettingsDiffer": (15 * MINUTE, None)})
 
@@ -184,7 +184,7 @@ def test_problems_of_certificates_raise_alerts(tmp_path):
         check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})
 
 
-def test_lasting_slowness_is_told(tmp_path):
+def test_lasting_slowness_raises_an_alert(tmp_path):
     for kind, alert, minutes in (
         ("link_slow", "QuorepoLinkSlow", 10),
         ("link_unstable", "QuorepoLinkUnstable", 10),
@@ -200,12 +200,12 @@ def test_lasting_slowness_is_told(tmp_path):
         check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})
 
 
-def test_a_learner_that_falls_behind_is_told(tmp_path):
+def test_lagging_learner_raises_an_alert(tmp_path):
     series = node("n1") | problem("n1", "learner_behind")
     check_alerts(tmp_path, series, {"QuorepoLearnerBehind": (MINUTE, None)})
 
 
-def test_problems_with_users_are_told_and_an_election_is_not(tmp_path):
+def test_bad_users_file_or_outdated_access_data_alerts_but_an_election_does_not(tmp_path):
     check_alerts(tmp_path, node("n1", quorepo_access_age_seconds=10), {})
     series = node("n1", quorepo_users_file_unusable=1, quorepo_access_age_seconds=301)
     fires = {
@@ -227,12 +227,12 @@ def test_problems_with_users_are_told_and_an_election_is_not(tmp_path):
         ("tier_lost", "QuorepoTierLostFiles", 0),
     ],
 )
-def test_a_problem_of_the_tier_is_told(tmp_path, kind, alert, minutes):
+def test_each_storage_tier_problem_raises_its_alert(tmp_path, kind, alert, minutes):
     series = node("n1") | problem("n1", kind) | problem("n1", "tier_one_copy")
     check_alerts(tmp_path, series, {alert: (minutes * MINUTE, None)})
 
 
-def test_a_stuck_mirror_is_told(tmp_path):
+def test_stuck_mirror_raises_an_alert(tmp_path):
     series = node("n1") | problem("n1", "mirror_stuck")
     check_alerts(tmp_path, series, {"QuorepoMirrorStuck": (15 * MINUTE, None)})
 
@@ -248,31 +248,31 @@ def test_only_a_url_that_has_stopped_working_alerts(tmp_path):
     check_alerts(tmp_path, node("n1") | problem("n1", "url_unconfirmed"), {})
 
 
-def test_old_keys_of_an_issuer_are_told(tmp_path):
+def test_outdated_keys_of_a_token_issuer_raise_an_alert(tmp_path):
     series = node("n1") | problem("n1", "issuer_keys_old")
     check_alerts(tmp_path, series, {"QuorepoIssuerKeysOld": (0, None)})
 
 
-def test_a_job_that_keeps_failing_is_told(tmp_path):
+def test_repeatedly_failing_background_job_raises_an_alert(tmp_path):
     series = node("n1") | problem("n1", "job_failing")
     check_alerts(tmp_path, series, {"QuorepoBackgroundJobFails": (5 * MINUTE, None)})
 
 
-def test_a_failing_check_of_the_health_is_told_though_health_is_silent(tmp_path):
+def test_repeatedly_failing_health_job_raises_an_alert_from_its_failure_counter(tmp_path):
     name = 'quorepo_background_job_failures_total{instance="n1",job="quorepo",name="health"}'
     check_alerts(tmp_path, node("n1") | {name: "0 1x100"}, {})
     series = node("n1") | {name: "0+3x100"}
     check_alerts(tmp_path, series, {"QuorepoBackgroundJobFails": (5 * MINUTE + 15, None)})
 
 
-def test_a_loop_that_keeps_lagging_is_told_and_one_pause_is_not(tmp_path):
+def test_lasting_event_loop_lag_raises_an_alert_and_one_pause_does_not(tmp_path):
     name = 'quorepo_event_loop_lag_seconds_sum{instance="n1",job="quorepo"}'
     check_alerts(tmp_path, node("n1") | {name: "0 60+1x100"}, {})
     fires = {"QuorepoEventLoopBlocked": (5 * MINUTE + 30, None)}
     check_alerts(tmp_path, node("n1") | {name: "0+14x100"}, fires)
 
 
-def test_a_saturated_edge_is_told_and_a_burst_or_another_program_is_not(tmp_path):
+def test_saturated_edge_cpu_raises_an_alert_and_a_burst_or_another_job_does_not(tmp_path):
     name = 'process_cpu_seconds_total{instance="n1",job="%s",process="edge"}'
     fires = {"QuorepoEdgeSaturated": (11 * MINUTE + 45, None)}
     check_alerts(tmp_path, node("n1") | {name % "quorepo": "0+14x100"}, fires)
@@ -280,7 +280,7 @@ def test_a_saturated_edge_is_told_and_a_burst_or_another_program_is_not(tmp_path
     check_alerts(tmp_path, node("n1") | quiet, {})
 
 
-def test_a_front_that_keeps_failing_is_told_and_one_restart_is_not(tmp_path):
+def test_crash_looping_front_process_raises_an_alert_and_one_restart_does_not(tmp_path):
     name = 'quorepo_fronts{instance="n1",job="quorepo",state="%s"}'
     series = node("n1") | {name % "configured": "4x100"}
     fires = {"QuorepoFrontsDown": (10 * MINUTE, None)}
@@ -288,14 +288,14 @@ def test_a_front_that_keeps_failing_is_told_and_one_restart_is_not(tmp_path):
     check_alerts(tmp_path, series | {name % "up": "3 4x100"}, {})
 
 
-def test_a_forge_that_keeps_failing_is_told(tmp_path):
+def test_repeatedly_failing_forge_requests_raise_an_alert(tmp_path):
     name = 'quorepo_forge_requests_total{instance="n1",job="quorepo",result="%s"}'
     series = node("n1") | {name % "failed": "0+3x100"}
     check_alerts(tmp_path, series | {name % "ok": "0+100x100"}, {})
     check_alerts(tmp_path, series, {"QuorepoForgeFails": (10 * MINUTE + 15, None)})
 
 
-def test_a_stuck_webhook_is_told(tmp_path):
+def test_stuck_webhook_raises_an_alert(tmp_path):
     series = node("n1") | problem("n1", "webhook_stuck")
     check_alerts(tmp_path, series, {"QuorepoWebhookStuck": (0, None)})
 
@@ -305,19 +305,19 @@ def test_expiring_credentials_raise_an_alert(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoCredentialsExpire": (15 * MINUTE, None)})
 
 
-def test_a_stopped_callback_is_told(tmp_path):
+def test_stopped_callback_raises_an_alert(tmp_path):
     series = node("n1") | problem("n1", "callback_stopped")
     check_alerts(tmp_path, series, {"QuorepoCallbackStopped": (0, None)})
 
 
-def test_an_overdue_end_is_told_and_one_wrong_clock_is_not(tmp_path):
+def test_overdue_expiry_raises_an_alert_only_if_all_nodes_report_it(tmp_path):
     late = node("n1", quorepo_end_overdue_seconds=700)
     check_alerts(tmp_path, late, {"QuorepoEndOverdue": (5 * MINUTE, None)})
     check_alerts(tmp_path, late | node("n2", quorepo_end_overdue_seconds=0), {})
 
 
 @pytest.mark.parametrize(("level", "fires"), [(12, {"QuorepoLevelHeld": (MINUTE, None)}), (13, {})])
-def test_a_held_level_is_told(tmp_path, monkeypatch, level, fires):
+def test_feature_level_held_back_for_too_long_raises_an_alert(tmp_path, monkeypatch, level, fires):
     sooner = tmp_path / "rules.yml"
     sooner.write_text(RULES.read_text().replace("for: 14d", "for: 1m"))
     monkeypatch.setattr("prometheus.tools.RULES", sooner)
@@ -339,7 +339,7 @@ def test_an_overdue_job_fires_an_alert(tmp_path):
         ({"disk_free_bytes": "26000", "state_bytes": "9000"}, ["QuorepoStateOutgrowsDisk"]),
     ],
 )
-def test_growth_fires_an_alert_before_the_disk_is_full(tmp_path, values, alerts):
+def test_data_growth_raises_an_alert_before_the_disk_is_full(tmp_path, values, alerts):
     series = dict.fromkeys(node("n1"), "1x400")
     for name, value in values.items():
         group = ',group="1"' * (name == "state_bytes")
@@ -362,6 +362,6 @@ def test_a_certificates_alert_scales_with_its_lifetime(tmp_path, left_h, lifetim
     check_alerts(tmp_path, node("n1", **values), dict.fromkeys(alerts, (0, None)))
 
 
-def test_a_core_that_exits_is_told_at_once(tmp_path):
+def test_failing_core_process_raises_an_alert_within_30_seconds(tmp_path):
     for kind in ("entry_fails", "core_failed"):
         check_alerts(tmp_path, node("n1") | problem("n1", kind), {"QuorepoCoreFails": (30, None)})

@@ -34,7 +34,9 @@ def backup(enabled, gaps=0):
         (backup(1, gaps=2), "Backup state", "has a problem"),
     ],
 )
-def test_a_panel_says_only_what_prometheus_knows(tmp_path, series, title, text):
+def test_panel_shows_the_expected_text_and_unknown_when_scrapes_are_refused(
+    tmp_path, series, title, text
+):
     (panel,) = (panel for panel in PANELS if panel["title"] == title)
     (mapping,) = panel["fieldConfig"]["defaults"]["mappings"]
     (value,) = (int(key) for key, shown in mapping["options"].items() if shown["text"] == text)

@@ -55,12 +55,12 @@ def test_a_drill_fires_its_alerts_and_no_other(drill, tmp_path):
     check_alerts(tmp_path, recorded.series, FIRES[drill], recorded.begins_s)
 
 
-def test_every_recorded_drill_is_looked_at():
+def test_every_recorded_drill_has_a_list_of_expected_alerts():
     assert {path.stem for path in FOLDER.glob("*.txt")} == FIRES.keys()
 
 
 @pytest.mark.parametrize("drill", FIRES)
-def test_a_drill_has_what_the_rules_ask_for(drill):
+def test_recorded_drill_has_every_metric_that_the_rules_use(drill):
     """An alert that looks at something new could not fire in a drill that was recorded before."""
     written = {series.partition("{")[0] for series in Recorded.read(drill).series}
     asked = {name for name in metrics_in(RULES.read_text()) if not name.endswith(GROWING)}

@@ -202,7 +202,7 @@ def test_every_query_of_a_dashboard_has_data(dashboard, prometheus):
 
 
 @pytest.mark.parametrize("dashboard", DASHBOARDS, ids=lambda path: path.stem)
-def test_timelines_show_their_words(dashboard):
+def test_state_timeline_panels_use_fixed_colors_so_value_mappings_apply(dashboard):
     """Grafana ignores the mappings of a timeline that takes its colours from thresholds."""
     panels = [panel for panel, *_ in queries(dashboard, "") if panel["type"] == "state-timeline"]
     assert {panel["fieldConfig"]["defaults"]["color"]["mode"] for panel in panels} == {"fixed"}
@@ -222,7 +222,7 @@ def check_rows(prometheus, dashboard, instance, start):
             assert 0 < len(rows) * 12 <= pixels, (panel["title"], rows)
 
 
-def test_every_rule_evaluates_and_none_fires_while_all_is_well(prometheus):
+def test_every_rule_evaluates_and_none_fires_on_a_healthy_cluster(prometheus):
     def evaluated():
         groups = prometheus.get("rules")["groups"]
         rules = [rule for group in groups for rule in group["rules"]]
@@ -235,7 +235,7 @@ def test_every_rule_evaluates_and_none_fires_while_all_is_well(prometheus):
     assert [rule["name"] for rule in rules if rule["state"] == "firing"] == []
 
 
-def test_what_the_rules_name_is_there(prometheus):
+def test_every_metric_and_label_that_the_rules_use_exists(prometheus):
     """A selector that finds nothing is no error to Prometheus: its alert just never fires."""
     examined = 0
     for rule in yaml.safe_load(RULES.read_text())["groups"][0]["rules"]:
@@ -262,7 +262,7 @@ def alternatives(matchers):
     return [f'{{{several[1]}="{one}"}}' for one in several[2].split("|")]
 
 
-def test_core_and_edge_show_nothing_twice_behind_one_address(cluster, users):
+def test_metrics_endpoint_covers_all_processes_without_duplicate_series(cluster, users):
     text = cluster.metrics("n2")
     series = re.findall(r"^([^#\s{]+(?:\{.*\})?) ", text, re.MULTILINE)
     declared = re.findall(r"^# TYPE (\S+)", text, re.MULTILINE)
@@ -276,7 +276,7 @@ def test_core_and_edge_show_nothing_twice_behind_one_address(cluster, users):
     assert all(has_files.values())
 
 
-def test_the_dashboard_says_what_became_of_the_cluster(cluster, users, prometheus):
+def test_dashboard_shows_degraded_then_unavailable_as_nodes_are_killed(cluster, users, prometheus):
     """The last test here: it leaves one node of three."""
 
     def shows(verdict, next_failure, *served):

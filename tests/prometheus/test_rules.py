@@ -33,7 +33,7 @@ def metrics():
     return (generate_latest(registry) + EdgeMetrics().text() + ProcessMetrics().text()).decode()
 
 
-def test_prometheus_takes_the_rules():
+def test_prometheus_accepts_the_rules():
     assert f"{len(ALERTS)} rules found" in promtool("check", "rules", RULES)
 
 
@@ -45,7 +45,7 @@ def test_alerts_name_metrics_that_exist(metrics):
     assert {re.sub("_(bucket|sum)$", "", name) for name in used} <= declared
 
 
-def test_alerts_of_what_may_happen_once_see_the_first_time(metrics):
+def test_counters_used_with_increase_are_exported_from_zero(metrics):
     """`increase` of a series that begins at 1 is 0."""
     counted = re.findall(r"increase\((quorepo_\w+)(?:\{(.*?)\})?", str(ALERTS))
     assert len(counted) >= 7
@@ -92,5 +92,5 @@ def test_an_alert_says_what_is_wrong_and_what_to_do(alert):
     assert set(told) <= commands
 
 
-def test_no_name_is_given_twice():
+def test_alert_names_are_unique():
     assert len({alert["alert"] for alert in ALERTS}) == len(ALERTS)

@@ -168,7 +168,9 @@ def settings(program: Program, file: Path) -> dict[str, Any]:
 
 
 @only_the_last_release
-def test_a_released_configuration_means_the_same(released: Program, files: list[Path]) -> None:
+def test_config_file_of_a_release_gives_the_same_settings_today(
+    released: Program, files: list[Path]
+) -> None:
     for file in files:
         meant = settings(released, file)
         assert len(meant) > 8

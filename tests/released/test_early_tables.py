@@ -54,7 +54,7 @@ def use_old_commands(directory, storage, key):
 
 
 @only_the_last_release
-def test_both_programs_compute_the_same_states_through_every_migration(released, tmp_path):
+def test_old_and_new_version_compute_the_same_states_through_every_migration(released, tmp_path):
     logs = directory, storage = Log(0), Log(1)
     theirs, touched, ours = (tmp_path / name for name in ("theirs", "touched", "ours"))
 

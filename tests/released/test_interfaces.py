@@ -19,7 +19,9 @@ def surface(program: Program) -> dict[str, Any]:
 
 
 @only_the_last_release
-def test_everything_that_was_offered_still_is(released: Program) -> None:
+def test_commands_options_and_python_names_of_the_last_release_still_exist(
+    released: Program,
+) -> None:
     was = surface(released)
     assert "quorepo node list" in was["commands"]
     assert "commit_files" in was["python"]["a client"]["members"]["operations"]["members"]
@@ -27,7 +29,7 @@ def test_everything_that_was_offered_still_is(released: Program) -> None:
 
 
 @only_the_last_release
-def test_the_documents_of_all_commands_are_compared(released: Program) -> None:
+def test_output_of_every_command_is_compared_with_the_last_release(released: Program) -> None:
     """By test_last_release.py, on a cluster."""
     elsewhere = {
         "cluster recover",  # needs a lost majority: system/cluster/members/test_recover.py
@@ -44,7 +46,7 @@ def test_the_documents_of_all_commands_are_compared(released: Program) -> None:
     assert {name for name in printing if f"\n{name}" not in COMMANDS} == elsewhere & printing
 
 
-def test_a_loss_is_noticed() -> None:
+def test_comparison_detects_a_removed_command_option_or_python_name() -> None:
     """Of each kind, made in what ours offers."""
     ours = surface(OURS)
     changed = json.loads(json.dumps(ours))

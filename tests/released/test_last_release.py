@@ -98,7 +98,7 @@ def test_the_examples_of_the_released_client_run(
 
 
 @pytest.mark.parametrize("ours", [False, True], ids=["released command", "our command"])
-def test_commands_print_what_the_released_ones_did(
+def test_commands_print_the_same_output_as_in_the_last_release(
     upgraded: Upgraded, released: Program, ours: bool
 ) -> None:
     program = OURS if ours else released
@@ -117,13 +117,15 @@ def test_commands_print_what_the_released_ones_did(
     assert not other_codes, "\n".join(other_codes)
 
 
-def test_no_metric_went_away(upgraded: Upgraded) -> None:
+def test_no_metric_of_the_last_release_was_removed(upgraded: Upgraded) -> None:
     assert "# TYPE quorepo_level_known gauge" in upgraded.metrics
     assert upgraded.metrics - names_of_metrics(upgraded.demo) == set()
 
 
 @pytest.mark.parametrize("ours", [False, True], ids=["released command", "our command"])
-def test_git_goes_through_the_api(upgraded: Upgraded, released: Program, ours: bool) -> None:
+def test_quorepo_transfer_works_as_git_ssh_command_after_the_upgrade(
+    upgraded: Upgraded, released: Program, ours: bool
+) -> None:
     """`quorepo transfer` as git's ssh."""
     program, demo = OURS if ours else released, upgraded.demo
     command = [program.python, "-m", "quorepo", "--endpoint", demo.nodes["n2"].grpc, "transfer"]

@@ -16,7 +16,9 @@ pytestmark = pytest.mark.system
 STOPS = next(release for release in RELEASES if release.level == 6)
 
 
-def test_the_fork_that_stopped_every_node_is_there_after_the_upgrade(pytestconfig, tmp_path):
+def test_upgrade_applies_the_fork_that_crashed_old_nodes_at_the_hard_link_limit(
+    pytestconfig, tmp_path
+):
     with MixedDemo(tmp_path / "demo", provide(STOPS, pytestconfig.cache.mkdir("released"))) as demo:
         work = WorkTree(tmp_path / "work")
         tip = work.commit("large", {"large": random.Random(0).randbytes(300_000)})

@@ -29,7 +29,7 @@ def breaks(protos: Path, released: Program) -> str:
 
 
 @only_the_last_release
-def test_nothing_breaks(released: Program) -> None:
+def test_protos_have_no_unlisted_breaking_change_since_the_last_release(released: Program) -> None:
     complaints = breaks(ROOT, released).splitlines()
     assert [re.sub(r":\d+:\d+:", ": ", one) for one in complaints] == [
         f'protos/quorepo/v1/{file}.proto: Previously present field "{number}" with name "{name}" '
@@ -39,7 +39,7 @@ def test_nothing_breaks(released: Program) -> None:
 
 
 @only_the_last_release
-def test_a_break_is_noticed(released: Program, tmp_path: Path) -> None:
+def test_breaking_proto_change_is_detected(released: Program, tmp_path: Path) -> None:
     """Made in the release's own protos: whatever stands in the present ones."""
     shutil.copytree(released.tree / "protos", tmp_path / "protos")
     shutil.copy(ROOT / "buf.yaml", tmp_path)

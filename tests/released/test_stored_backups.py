@@ -22,14 +22,14 @@ def check_restore(site, refs, folder):
             found.check_sign_on(restored, site.manifest)
 
 
-def test_the_backup_of_the_release_restores(writer, tmp_path):
+def test_backup_written_by_an_old_release_restores(writer, tmp_path):
     site = FixtureDemo(tmp_path / "site", writer.version)
     refs = dict(site.manifest["refs"])
     del refs[stored.PUSHED]  # after the last backup
     check_restore(site, refs, tmp_path)
 
 
-def test_a_continued_backup_restores(writer, tmp_path):
+def test_backup_continued_after_the_upgrade_restores(writer, tmp_path):
     with FixtureDemo(tmp_path / "site", writer.version) as site:
         with site.client("n1") as client:
             stored.write(client, "later/app", "after the upgrade")

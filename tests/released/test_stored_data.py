@@ -46,7 +46,7 @@ def test_each_released_format_has_a_fixture():
     assert expected <= {path.name for path in FOLDER.iterdir()}
 
 
-def test_every_ref_and_object_is_there(site, tmp_path):
+def test_every_ref_and_object_survives_the_upgrade(site, tmp_path):
     assert stored.PUSHED in site.manifest["refs"]
     found.check_repositories(site, site.manifest["refs"], tmp_path)
 
@@ -57,17 +57,17 @@ def test_old_entries_give_the_state_that_the_release_computed(site):
 
 
 @pytest.mark.parametrize("node", ["n1", "n3"])
-def test_queries_get_the_answers_of_the_release(site, node):
+def test_queries_get_the_same_responses_as_under_the_old_release(site, node):
     found.check_answers(site, node, site.manifest)
 
 
-def test_a_deleted_repository_is_taken_back(site, tmp_path):
+def test_repository_deleted_before_the_upgrade_can_be_undeleted(site, tmp_path):
     with site.client("n2") as client:
         assert client.repositories.undelete(site.manifest["gone_id"]) == stored.GONE
     found.check_repositories(site, {stored.GONE: site.manifest["gone_refs"]}, tmp_path)
 
 
-def test_events_continue_after_a_cursor_of_the_release(site):
+def test_event_stream_resumes_from_a_cursor_of_the_old_release(site):
     def events(cursor=""):
         responses = stored.events_of(site.nodes["n3"].grpc, site.token, SMALL, cursor)
         return [response["event"] for response in responses]
@@ -87,13 +87,13 @@ def test_a_drained_node_stays_drained(opened):
     assert drained == ["n3"]
 
 
-def test_the_host_keys_stay(site):
+def test_ssh_host_keys_survive_the_upgrade(site):
     assert len(site.manifest["host_keys"]) == (2 if site.release.level >= 14 else 1)
     assert host_keys_at(ssh_address(site, "n1")) == site.manifest["host_keys"]
 
 
 @needs_openssh
-def test_users_come_over_ssh_with_their_keys(site):
+def test_stored_ssh_keys_still_authenticate_their_users(site):
     """One key is in the tokens file, and one is a stored user's."""
     for key in ("key", "user-key") if site.release.level >= 6 else ("key",):
         url = f"ssh://git@{ssh_address(site, 'n3')}/{SMALL}"
@@ -125,7 +125,7 @@ def test_a_purged_repository_stays_purged(site):
 
 
 @since(6)
-def test_the_backup_continues(site):
+def test_backup_continues_after_the_upgrade(site):
     site.cli("backup", "now")
     site.cli("backup", "verify", "--all")
 
@@ -137,7 +137,7 @@ def test_a_former_path_serves_the_renamed_repository(site):
 
 
 @since(8)
-def test_lfs_files_are_there(site):
+def test_lfs_files_survive_the_upgrade(site):
     found.check_lfs(site)
 
 
@@ -162,12 +162,12 @@ def test_an_erased_commit_stays_erased(site):
 
 
 @since(14)
-def test_a_person_signs_on_and_keeps_her_label(site):
+def test_single_sign_on_user_can_still_sign_in_and_keeps_her_label(site):
     found.check_sign_on(site, site.manifest)
 
 
 @since(16)
-def test_the_first_push_still_decides_an_undecided_format(site, tmp_path):
+def test_first_push_still_sets_an_undecided_object_format(site, tmp_path):
     with site.client("n1") as client:
         client.repositories.fork(stored.UNDECIDED, "later/undecided")
     copy = clone(site.url("n1", stored.SHA256), tmp_path / "copy")
@@ -196,7 +196,7 @@ def test_the_audit_still_finds_changes_by_their_token(site):
 
 
 @since(17)
-def test_a_creator_loses_her_grant_with_her_place_in_the_folder(site):
+def test_creator_loses_access_to_her_repository_when_her_folder_grant_is_revoked(site):
     with quorepo.Client(site.nodes["n1"].grpc, token=site.manifest["creator"]["token"]) as carol:
         assert carol.repositories.exists(stored.OWN)
         site.cli("access", "revoke", "carol", "made/")

@@ -18,7 +18,7 @@ def is_signed_in(site, session):
     return "Sign out" in browser.get("/").text
 
 
-def test_retries_get_their_results_and_join_tokens_and_sessions_stay_as_they_were(writer, tmp_path):
+def test_retry_results_join_tokens_and_sessions_survive_the_upgrade(writer, tmp_path):
     site = FixtureDemo(tmp_path, writer.version, same_day=True)
     del site.nodes["n3"]  # a majority is enough
     with site:

@@ -511,26 +511,34 @@ _UNITS = "tests/unit/cluster/tier/"
 FAILING_TESTS = {
     "a list of changes replaces the list before it": (
         "tests/unit/cluster/raft/test_group_reads.py"
-        "::test_partial_read_lists_the_scopes_of_missing_entries"
+        "::test_partial_read_on_a_lagging_replica_reports_what_its_missing_entries_change"
     ),
-    "tier S4: evicts by any place": f"{_UNITS}test_eviction.py::test_a_wrong_place_frees_nothing",
+    "tier S4: evicts by any place": (
+        f"{_UNITS}test_eviction.py::test_nothing_is_evicted_while_the_tier_is_not_mounted"
+    ),
     "tier S5: a backlog without a limit": (
         "tests/edge/writes/test_backlog_limit.py"
-        "::test_every_door_for_new_bytes_closes_at_the_limit_and_opens_again"
+        "::test_all_uploads_are_refused_at_the_backlog_limit_until_it_drains"
     ),
     "tier E2: evicts a pack of a snapshot": (
-        f"{_UNITS}test_eviction.py::test_a_pack_stays_for_the_log_and_for_snapshots"
+        f"{_UNITS}test_eviction.py::test_pack_needed_by_the_log_or_a_snapshot_is_not_evicted"
     ),
     "tier L1: a loaded pack is not checked": (
-        f"{_UNITS}test_loading.py::test_a_bad_copy_is_never_served_and_is_healed[other bytes]"
+        f"{_UNITS}test_loading.py"
+        "::test_damaged_tier_copy_is_not_served_and_is_healed_from_the_backup[other bytes]"
     ),
-    "tier L2: a load grants no lease": f"{_UNITS}test_loading.py::test_a_lease_holds_until_it_ends",
-    "tier L2: a lease outlives its state": f"{_UNITS}test_loading.py::test_a_snapshot_ends_leases",
+    "tier L2: a load grants no lease": (
+        f"{_UNITS}test_loading.py::test_lease_prevents_eviction_until_it_expires"
+    ),
+    "tier L2: a lease outlives its state": (
+        f"{_UNITS}test_loading.py::test_installing_a_snapshot_revokes_leases"
+    ),
     "tier L3: a failed load tells of damage": (
         f"{_UNITS}test_loading.py::test_a_failed_load_names_its_cause_and_leaves_nothing"
     ),
     "tier D3: no last look for other clusters": (
-        f"{_UNITS}test_expiry.py::test_a_restore_that_registers_before_the_marks_stops_the_deletion"
+        f"{_UNITS}test_expiry.py"
+        "::test_restored_cluster_that_registers_during_an_expiry_stops_the_deletion"
     ),
 }
 

@@ -16,14 +16,14 @@ REGRESSIONS: dict[int, str] = {
     107: "an answer that leaves while an earlier process's torn file is still in the folder",
     136: "commits what was not compared (S2): the seed that found that mutant",
     575: "a move of a quiet group, torn by a full disk: the next start removed segments that still "
-    "held acknowledged entries (test_a_quiet_group_whose_move_was_torn_keeps_every_entry)",
+    "held acknowledged entries (test_torn_copy_of_an_idle_groups_entries_loses_no_entry)",
     20261124001006: "a learner without anything became a voter: it was few entries behind, and a "
     "whole state (test_learner_that_needs_a_snapshot_is_not_promoted)",
     20261124012027: "a request that a fault had planned came after the end, and was open when all "
     "answers were judged: the simulator's own fault",
     1795541846116: "a vote file renamed by a process that was killed before it synced the "
     "folder, read by the next one, and taken back by a power cut: "
-    "test_a_vote_that_a_killed_process_left_unsynced_is_durable_before_it_is_believed",
+    "test_vote_left_unsynced_by_a_killed_process_is_synced_before_use",
     1795544476306: "a write refused for want of its pack was asked for again after the last write,"
     " and a member that still fetched that pack passed for stuck: the simulator's own fault, in "
     "its client (the product brings the pack to the leader first) and in its judge",

@@ -56,7 +56,7 @@ def _run(count: int) -> None:
         assert total.sums["reverted nodes refused"]
 
 
-def test_fresh_schedules_break_no_promise() -> None:
+def test_fresh_schedules_violate_no_invariant() -> None:
     _run(FRESH_SCHEDULES)
 
 
@@ -99,7 +99,7 @@ def test_a_run_with_fewer_schedules_than_wanted_fails(tmp_path: Path) -> None:
     assert "simulation: 0 of 8 schedules, 0 faults, 0 violations" in done.stdout
 
 
-def test_the_seeds_of_a_tree_come_from_the_code_under_simulation_only(tmp_path: Path) -> None:
+def test_seeds_depend_only_on_the_code_under_simulation(tmp_path: Path) -> None:
     """Not from the time, from git, or from what this process imported; each change has others."""
     assert base_of_tree() == base_of_tree(ROOT)
     copy = tmp_path / "copy"
@@ -135,7 +135,7 @@ def test_few_schedules_detect_a_removed_safety_rule(name: str) -> None:
     assert caught.violation, caught
 
 
-def test_every_mutation_still_changes_the_product() -> None:
+def test_every_mutation_still_applies_to_the_source() -> None:
     """Each in a process of its own: it is for good."""
     code = """
 import os
@@ -155,7 +155,7 @@ for name in MUTATIONS:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FAILING_TESTS)
-def test_a_mutant_beyond_the_schedules_fails_its_test(name: str) -> None:
+def test_mutant_that_schedules_cannot_catch_fails_its_dedicated_test(name: str) -> None:
     code = (
         "import sys, pytest\n"
         "from simulation.mutations import apply_mutation\n"
@@ -174,7 +174,7 @@ def test_crashed_worker_is_an_error_and_not_a_surviving_mutant() -> None:
         hunt("no such mutation", first=1, seeds=2, processes=PROCESSES)
 
 
-def test_a_mutant_that_cannot_run_is_not_caught(
+def test_mutant_that_raises_name_error_is_an_error_and_not_a_catch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(
@@ -188,7 +188,7 @@ def test_a_mutant_that_cannot_run_is_not_caught(
         hunt("typo", first=1, seeds=1, processes=1)
 
 
-def test_a_schedule_that_also_fails_without_the_mutant_catches_nothing(
+def test_failure_that_also_occurs_without_the_mutant_is_not_a_catch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(
@@ -205,7 +205,7 @@ def test_a_schedule_that_also_fails_without_the_mutant_catches_nothing(
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_thousands_of_fresh_schedules_break_no_promise() -> None:
+def test_thousands_of_fresh_schedules_violate_no_invariant() -> None:
     _run(SLOW_SCHEDULES)
 
 

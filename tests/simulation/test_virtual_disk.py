@@ -106,7 +106,7 @@ def test_a_kill_keeps_the_page_cache() -> None:
     assert path.read_bytes() == b"unsynced"
 
 
-def test_what_a_failed_sync_lost_reads_well_and_is_gone_after_a_power_cut() -> None:
+def test_data_of_a_failed_fsync_stays_readable_until_a_power_cut() -> None:
     files = Files(3)
     path = files.create("a", b"kept", sync=True, sync_folder=True)
     descriptor = files.os.open(path, os.O_WRONLY | os.O_APPEND)
@@ -134,7 +134,7 @@ def test_full_disk_gives_a_short_write_and_then_enospc() -> None:
     assert failure.value.errno == errno.ENOSPC
 
 
-def test_a_crash_comes_at_the_operation_that_was_chosen() -> None:
+def test_simulated_crash_occurs_at_the_chosen_operation() -> None:
     files = Files()
     path = files.create("a", b"", sync=False, sync_folder=False)
     descriptor = files.os.open(path, os.O_WRONLY | os.O_APPEND)

@@ -42,7 +42,7 @@ class Site:
         return [name for name in names if content in self.archive.read(name)]
 
 
-def test_an_archive_in_seaweedfs(tmp_path, monkeypatch):
+def test_encrypted_archive_in_seaweedfs_can_be_repaired_expired_and_restored(tmp_path, monkeypatch):
     (key := tmp_path / "key").touch(0o600)
     key.write_text("5a" * 32)
     with seaweedfs(tmp_path / "weed", monkeypatch) as url:

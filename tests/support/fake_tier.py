@@ -28,15 +28,15 @@ NEED_A_WARM_DISK = {
     "test_damage_after_the_check_is_never_sent",
     "test_wget_never_saves_a_damaged_file",
     "test_wget_does_not_join_a_damaged_archive_with_a_repaired_one",
-    "test_a_cut_archive_fails_behind_nginx",
-    "test_an_entry_that_is_another_object_is_not_sent",
-    "test_a_fetch_whose_packs_were_replaced_looks_again",
-    "test_a_large_dead_file_is_worth_an_automatic_prune",
-    "test_a_lost_file_is_reported_and_never_passes_for_a_whole_one",
-    "test_a_separate_fork_holds_nothing_else",
+    "test_truncated_archive_download_fails_behind_nginx",
+    "test_blob_whose_content_does_not_match_its_oid_is_not_sent",
+    "test_fetch_retries_if_its_packs_are_replaced_meanwhile",
+    "test_large_unreferenced_lfs_file_triggers_an_automatic_prune",
+    "test_truncated_or_missing_file_fails_the_download_and_is_reported",
+    "test_separate_fork_stores_only_objects_reachable_from_its_refs",
     "test_fork_shares_its_packs_until_it_diverges",
-    "test_the_requests_of_a_clone_share_the_work_despite_pushes",
-    "test_what_is_small_is_answered_at_once_and_still_new",
+    "test_past_state_is_computed_once_despite_later_pushes",
+    "test_small_read_needs_no_thread_and_is_never_stale",
 }
 
 

@@ -11,13 +11,15 @@ from support.nodes.machines import can_make_machines
 pytestmark = pytest.mark.system
 
 
-def test_every_answer_and_every_restore_is_right_whatever_happens(tmp_path: Path) -> None:
+def test_responses_and_restores_are_correct_under_random_faults(tmp_path: Path) -> None:
     mixed_work.work(tmp_path, seed=1, seconds=15, owners=2, backup=True)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 12))
-def test_and_for_longer(tmp_path: Path, seed: int) -> None:
+def test_long_runs_with_random_faults_give_correct_responses_and_restores(
+    tmp_path: Path, seed: int
+) -> None:
     mixed_work.work(
         tmp_path, seed, seconds=120, owners=3, backup=seed % 2 == 1, libraries=seed % 2 == 0
     )
@@ -37,7 +39,7 @@ def test_all_features_at_once_lose_nothing(tmp_path, seed, seconds, owners):
     ("seed", "seconds"),
     [(1, 15), *(pytest.param(n, 120, marks=pytest.mark.slow) for n in (2, 3, 4))],
 )
-def test_every_answer_is_right_whatever_the_network_does(
+def test_responses_are_correct_under_network_faults(
     tmp_path: Path, seed: int, seconds: int
 ) -> None:
     bad_network.work(tmp_path, seed, seconds, owners=1)

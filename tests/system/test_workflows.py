@@ -23,7 +23,7 @@ def test_actionlint_finds_no_fault():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_they_call_the_three_commands():
+def test_workflows_run_make_test_ci_run_and_make_test_release():
     jobs = [job for one in WORKFLOWS for job in yaml.safe_load(one.read_text())["jobs"].values()]
     commands = {step.get("run") for job in jobs for step in job["steps"]}
     assert {
@@ -47,7 +47,7 @@ def test_each_suite_has_its_own_job(tmp_path, event, suites):
 
 
 @pytest.mark.parametrize("compiler", ["cc", "gcc", "g++", "clang", "$CC", "$CXX"])
-def test_the_first_stage_finds_only_compilers_that_fail(compiler):
+def test_first_ci_stage_runs_without_a_working_compiler(compiler):
     script = (ROOT / ".ci/run").read_text()
     assert ".ci/without-compiler make .venv/.dev\n" in script
     assert "stage first .ci/without-compiler make test;" in script
@@ -68,11 +68,11 @@ def collected(suites, options=""):
     return set(re.findall(r"(?m)^tests/(.*::.*)", done.stdout))
 
 
-def test_make_finds_a_suite_that_has_the_name_of_a_folder():
+def test_make_selects_a_suite_that_is_named_like_a_directory():
     assert {test.startswith(tuple(SUITES["deploy"])) for test in collected("deploy")} == {True}
 
 
-def test_a_suite_has_the_tests_of_make_test_unless_they_have_run():
+def test_after_first_option_omits_the_tests_that_make_test_already_ran():
     (omitted,) = collected("simulation") - collected("simulation", "--after-first")
     assert "test_fresh_schedules" in omitted
 

@@ -113,7 +113,7 @@ def test_a_node_rejoins_after_the_first_certificates_have_expired(site):
 
 @pytest.mark.slow
 @pytest.mark.timeout(3000)
-def test_eleven_years(site):
+def test_cluster_works_for_eleven_simulated_years_and_can_be_restored(site):
     backup, extensions, dated = site.folder / "backup", 0, set()
     for day in range(0, 11 * 366 + STEP_DAYS, STEP_DAYS):
         extensions += arrive(site, day)

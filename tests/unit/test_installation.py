@@ -106,7 +106,7 @@ def test_a_missing_venv_package_is_named(tmp_path):
     assert f"apt install python3.{sys.version_info.minor}-venv" in done.stderr
 
 
-def test_a_second_attempt_repairs_what_the_first_left_and_names_what_is_missing(tmp_path):
+def test_second_install_repairs_a_half_finished_one_and_reports_what_is_missing(tmp_path):
     for name in ("setuptools", "cffi", "cmarkgfm"):  # this cmarkgfm has no parser
         add_wheel(tmp_path, name)
     assert install(tmp_path).returncode == 1
@@ -125,7 +125,7 @@ def test_without_its_parser_markdown_stays_text(tmp_path, monkeypatch):
     assert unsafe_html("*a*", 60, 100) is None
 
 
-def test_without_zlib_ng_the_standard_library_serves(monkeypatch):
+def test_standard_zlib_is_used_if_zlib_ng_is_missing(monkeypatch):
     for module in ("zlib_ng", "zlib_ng.zlib_ng"):
         monkeypatch.setitem(sys.modules, module, None)
     assert runpy.run_path(fast_zlib.__file__)["zlib"] is zlib

@@ -44,7 +44,7 @@ def test_each_mutant_removes_one_check():
     }
 
 
-def test_a_catch_counts_only_while_its_test_is_unchanged():
+def test_cached_mutant_catch_is_valid_only_while_its_test_is_unchanged():
     reach = Reach([])
     reach.tests["test_a"] = {"digest": "new"}
 
@@ -55,7 +55,7 @@ def test_a_catch_counts_only_while_its_test_is_unchanged():
 
 
 @pytest.mark.parametrize("pattern", SCOPE["code"])
-def test_no_code_has_left_the_scope_by_a_rename(pattern):
+def test_every_file_and_function_in_the_mutation_scope_exists(pattern):
     files, _, functions = pattern.partition("::")
     paths = list(ROOT.glob(files))
     assert paths
@@ -65,5 +65,5 @@ def test_no_code_has_left_the_scope_by_a_rename(pattern):
         assert set(functions.split(",")) <= {getattr(node, "name", None) for node in nodes}
 
 
-def test_no_test_has_left_the_scope_by_a_rename():
+def test_every_test_in_the_mutation_scope_exists():
     assert [one for one in SCOPE["tests"] if not any((ROOT / "tests").glob(one))] == []

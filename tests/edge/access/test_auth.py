@@ -46,7 +46,7 @@ def basic(text: str) -> str:
         ("bearer  token-of-alice ", "alice"),
     ],
 )
-def test_the_token_decides_who_it_is(log_in, header: str, user: str) -> None:
+def test_valid_token_authenticates_its_user(log_in, header: str, user: str) -> None:
     assert log_in(header).user == user
 
 
@@ -69,7 +69,9 @@ def test_the_token_decides_who_it_is(log_in, header: str, user: str) -> None:
         "Bearer " + "x" * 29_000,
     ],
 )
-def test_anything_else_is_refused(log_in, header: str | None) -> None:
+def test_invalid_authorization_header_is_refused_without_echoing_the_token(
+    log_in, header: str | None
+) -> None:
     with pytest.raises(Unauthenticated) as caught:
         log_in(header)
     assert "token-of" not in str(caught.value)

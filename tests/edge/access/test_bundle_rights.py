@@ -46,7 +46,7 @@ def download(api, url):
 
 
 @pytest.mark.parametrize("holder", ["user", "minted", "anyone"])
-def test_a_url_ends_with_the_grant(api, holder):
+def test_bundle_url_stops_working_when_the_grant_is_revoked(api, holder):
     user = add_user(api)
     subject = "@anyone" if holder == "anyone" else user.user
     grant(api, subject, "read", PATH)
@@ -59,7 +59,7 @@ def test_a_url_ends_with_the_grant(api, holder):
     assert download(api, other_holder) == 403
 
 
-def test_a_running_download_ends_with_the_grant(api, monkeypatch):
+def test_running_bundle_download_is_aborted_when_the_grant_is_revoked(api, monkeypatch):
     user = add_user(api, "read", PATH)
     url = url_for(api, user.token)
 
@@ -73,7 +73,7 @@ def test_a_running_download_ends_with_the_grant(api, monkeypatch):
         download(api, url)
 
 
-def test_a_caller_without_a_proof_gets_no_url(api):
+def test_identity_without_a_credential_gets_no_signed_bundle_url(api):
     edge = api.under_test.edge
 
     async def query():
@@ -94,7 +94,7 @@ def test_the_audit_names_the_holder_of_a_url(api):
         eventually(lambda: actions() == ["fetch", "bundle"])
 
 
-def test_a_url_ends_with_the_key(api):
+def test_bundle_url_stops_working_when_the_signing_key_is_rotated(api):
     url = url_for(api, TOKEN)
     api.call(api.access.RotateSigningKey, access_pb2.RotateSigningKeyRequest())
     assert (download(api, url), download(api, url_for(api, TOKEN))) == (403, 200)

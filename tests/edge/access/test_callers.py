@@ -42,7 +42,7 @@ def test_the_guard_does_not_authorize_the_node_as_if_it_were_a_user(server, crea
         server.do(server.edge.access.guard.authorize("read", created))
 
 
-def test_the_node_is_the_caller_only_inside_its_block(server, created):
+def test_node_identity_applies_only_inside_the_as_node_block(server, created):
     async def read_twice():
         with as_node():
             await server.edge.replica.reads.open(created)

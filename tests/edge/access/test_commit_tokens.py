@@ -86,7 +86,7 @@ def signed(platform, **claims):
     return platform.token(iat=660, exp=1200, **claims)
 
 
-def test_a_job_gets_its_commit_and_that_history_only_if_its_token_names_it(app, endpoint, tmp_path):
+def test_only_a_token_that_names_an_old_commit_can_read_it_and_its_history(app, endpoint, tmp_path):
     arguments = ("access", "token", app.path, "--commit", app.job, "-o", "json")
     minted = runner(tmp_path, endpoint)(*arguments, QUOREPO_TOKEN=app.writer.token)
     token = json.loads(minted.stdout)["token"]
@@ -100,7 +100,7 @@ def test_a_job_gets_its_commit_and_that_history_only_if_its_token_names_it(app, 
             job.refs.update(app.path, [RefUpdate("refs/heads/a", app.job, None)])
 
 
-def test_the_commit_counts_only_in_the_tokens_one_repository(api, app, team):
+def test_commit_claim_applies_only_to_the_tokens_own_repository(api, app, team):
     other, public = f"{team}/other", f"{team}/public"
     for path in (other, public):
         app.fill(path)
@@ -122,7 +122,7 @@ def test_each_use_checks_that_the_minter_may_read_the_commit(api, app, team):
     assert app.past(writers) == app.past(readers) == set()
 
 
-def test_a_closed_past_leaves_only_the_tokens_of_writers(app, client, team):
+def test_close_past_rule_disables_commit_tokens_of_readers_but_not_of_writers(app, client, team):
     writers, readers = (app.mint(one.token, commit=app.job) for one in (app.writer, app.earlier))
     client.rules.set(f"{team}/", "*", close_past=True)
     assert (app.past(writers), app.past(readers)) == (JOB_AND_HISTORY, set())
@@ -141,7 +141,7 @@ def test_a_jobs_token_can_narrow_itself_but_not_widen_itself(api, app, team):
     assert app.past(narrower) == set()
 
 
-def test_a_readers_token_for_a_commit_cannot_mint_itself_the_readers_past(app):
+def test_commit_token_cannot_mint_a_token_for_other_old_commits(app):
     assert app.past(app.mint(app.earlier.token)) == set(app.oids)
     named = app.mint(app.earlier.token, commit=app.job)
     assert app.past(app.mint(named)) == set()
@@ -149,7 +149,9 @@ def test_a_readers_token_for_a_commit_cannot_mint_itself_the_readers_past(app):
         app.mint(named, commit=app.oids["sibling"])
 
 
-def test_a_token_from_before_the_deletion_passes_the_commit_on(api, app, team, monkeypatch):
+def test_token_minted_before_a_commit_was_dropped_can_mint_a_token_for_it(
+    api, app, team, monkeypatch
+):
     path = f"{team}/other"
     with monkeypatch.context() as patch:
         now_ms = Directory.now_ms
@@ -189,7 +191,7 @@ def test_minting_needs_the_full_id_of_a_commit_and_one_repository(app, team):
         app.mint(TOKEN, f"{team}/", commit=app.job)
 
 
-def test_only_an_issuer_that_may_write_there_can_sign_the_claim(api, app, team):
+def test_commit_claim_is_honoured_only_from_an_issuer_with_write_access(api, app, team):
     platform = Platform(api, team)
     token = signed(platform, commit=app.job)
     assert app.past(token) == JOB_AND_HISTORY
@@ -199,7 +201,7 @@ def test_only_an_issuer_that_may_write_there_can_sign_the_claim(api, app, team):
 
 
 @pytest.mark.parametrize("case", ["folder", "two repositories", "no id", "no text", "other format"])
-def test_a_claim_that_names_no_commit_of_one_repository_is_ignored(api, app, team, case):
+def test_malformed_or_multi_repository_commit_claim_is_ignored(api, app, team, case):
     claims = {
         "folder": {"repositories": [f"{team}/"]},
         "two repositories": {"repositories": [app.path, f"{team}/other"]},
@@ -210,7 +212,7 @@ def test_a_claim_that_names_no_commit_of_one_repository_is_ignored(api, app, tea
     assert app.past(signed(Platform(api, team), **{"commit": app.job} | claims)) == set()
 
 
-def test_bindings_ignore_the_claim(app, client):
+def test_commit_claim_in_an_oidc_token_is_ignored(app, client):
     with serving_provider() as provider:
         client.access.add_oidc_issuer(provider.name, provider.url, audience=AUDIENCE)
         client.access.bind(

@@ -38,7 +38,7 @@ def test_a_creator_who_may_only_read_the_folder_is_a_reader(api, client, team, c
     assert client.access.check(creator.user, f"{team}/app").role == "read"
 
 
-def test_an_explicit_grant_outlasts_the_membership_and_only_it_is_listed(
+def test_only_an_explicit_grant_keeps_a_creators_access_after_losing_folder_access(
     api, client, team, creator
 ):
     for name in "abc":
@@ -49,7 +49,7 @@ def test_an_explicit_grant_outlasts_the_membership_and_only_it_is_listed(
     assert [one.path for one in client.access.list(f"{team}/", page_size=1)] == [f"{team}/b"]
 
 
-def test_a_move_says_when_the_creator_loses_or_regains_the_role(api, client, team, creator):
+def test_move_warns_when_the_creator_loses_or_regains_the_admin_role(api, client, team, creator):
     app, moved = f"{team}/app", f"{team}-other/app"
     assert f"{creator.user} loses the role admin" in client.repositories.rename(app, moved).warnings
     assert not can_fetch(api, moved, creator.token)
@@ -57,7 +57,7 @@ def test_a_move_says_when_the_creator_loses_or_regains_the_role(api, client, tea
     assert f"{creator.user} gains the role admin" in back.warnings
 
 
-def test_a_fork_keeps_out_the_creator_who_was_excluded_from_its_folder(api, team):
+def test_creator_excluded_from_the_sources_folder_cannot_read_its_fork(api, team):
     user = add_user(api, "write", f"{team}/")
     create(api, f"{team}/secret/app", user.token)
     grant(api, user.user, "none", f"{team}/secret/")

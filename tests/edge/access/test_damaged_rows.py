@@ -84,7 +84,7 @@ def replace_by(content):
     [take_out_of_service, replace_by(bytes(8192)), replace_by(b""), replace_by(None)],
     ids=["out of service", "zeroed", "empty", "missing"],
 )
-def test_without_a_usable_state_the_edge_starts_and_reports(tmp_path, monkeypatch, damage):
+def test_edge_with_damaged_state_starts_and_serves_its_status(tmp_path, monkeypatch, damage):
     def core_with_damage(data_dir, make=edge_support.FakeCore):
         core = make(data_dir)
         for group in (0, 1):
@@ -111,7 +111,7 @@ def test_without_a_usable_state_the_edge_starts_and_reports(tmp_path, monkeypatc
                 server.do(job.step())
 
 
-def test_damage_after_a_change_is_no_rejection(tmp_path, monkeypatch):
+def test_state_damage_after_a_write_is_reported_as_an_unknown_outcome(tmp_path, monkeypatch):
     with serving(tmp_path / "data") as (api, _):
         admin = add_user(api, "admin")
         core = api.under_test.core

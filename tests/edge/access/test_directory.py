@@ -15,7 +15,7 @@ from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Resource
 from quorepo.storage.errors import Unavailable
 
 
-def test_questions_about_deep_paths_do_not_fill_the_memory(api, monkeypatch):
+def test_access_checks_of_deep_paths_use_bounded_memory(api, monkeypatch):
     add_user(api)
     monkeypatch.setattr(directory, "_REMEMBERED_BYTES_MAX", 1_000_000)
 
@@ -32,7 +32,7 @@ def test_questions_about_deep_paths_do_not_fill_the_memory(api, monkeypatch):
     assert api.under_test.do(bytes_kept()) < 5_000_000
 
 
-def test_a_busy_state_file_does_not_pass_for_a_directory_without_rules(api):
+def test_locked_state_file_fails_the_rule_lookup_instead_of_returning_no_rules(api):
     add_user(api)
     lookups = api.under_test.edge.replica.directory
 

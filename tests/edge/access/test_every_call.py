@@ -113,7 +113,9 @@ def test_a_hidden_repository_answers_as_an_absent_one(api, tokens, method):
         *("OperationService/CreateBranch", "TransferService/UploadPack", "EventService/Watch"),
     ],
 )
-def test_a_rename_after_the_check_opens_no_other_repository(api, name, monkeypatch):
+def test_rename_after_the_access_check_gives_no_access_to_another_repository(
+    api, name, monkeypatch
+):
     path, secret, edge = unique("team/own"), unique("secret"), api.under_test.edge
     create(api, path)
     secret_id, user = create(api, secret), add_user(api, "admin", path)

@@ -235,7 +235,7 @@ READERS = ("admin", "reader of all", "its writer")
 
 
 @pytest.mark.parametrize("name", interfaces(SERVED))
-def test_readers_get_the_same_bytes_as_before_and_others_nothing(users, before, name):
+def test_former_path_serves_readers_as_before_and_is_hidden_from_other_users(users, before, name):
     for who in READERS:
         assert SERVED[name](users[who], OLD) == before[name], who
     assert_hidden(users, SERVED[name])

@@ -37,7 +37,7 @@ def as_user(api, token, function):
     return api.under_test.do(run())
 
 
-def test_a_share_belongs_to_the_maker_of_a_token_or_to_the_sub_of_an_issuer(api, team):
+def test_usage_is_charged_to_a_tokens_minter_or_to_its_issuers_subject(api, team):
     path, key = f"{team}/", Ed25519PrivateKey.generate()
     pem = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     issuer = access_pb2.Issuer(name=team, public_keys=[pem], below=[path], audience="us")
@@ -118,7 +118,7 @@ def test_no_user_waits_for_the_checks_of_another_users_changes():
     assert walks.for_caller() is not of_flood
 
 
-def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):
+def test_users_take_turns_at_a_branch_even_when_its_queue_is_full(api):
     turns, served = BranchQueues(1000, 3), []
 
     async def write(user):

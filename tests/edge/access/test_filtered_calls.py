@@ -51,7 +51,9 @@ def describe(api, path):
     api.call(api.repositories.UpdateRepository, request)
 
 
-def test_a_listing_checks_only_what_the_grants_reach(api, team, monkeypatch):
+def test_listing_checks_access_only_for_repositories_under_the_callers_grants(
+    api, team, monkeypatch
+):
     paths = [f"{team}/{name}" for name in ("a/1", "a/2", "a/secret", "a/ü/3", "a2", "b", "c")]
     for path in paths:
         create(api, path)
@@ -74,7 +76,7 @@ def test_a_listing_checks_only_what_the_grants_reach(api, team, monkeypatch):
         assert page.repositories[-1].path.encode() in base64.urlsafe_b64decode(page.next_page_token)
 
 
-def test_undeleting_needs_the_right_at_both_places(api, team):
+def test_undeletion_needs_rights_on_both_the_old_and_the_new_path(api, team):
     ids = {name: create(api, f"{team}/{name}") for name in ("own/a", "own/b", "other/a")}
     for name in ids:
         delete(api, f"{team}/{name}")
@@ -97,7 +99,7 @@ def test_undeleting_needs_the_right_at_both_places(api, team):
     undelete(api, ids["own/a"], "", user.token)
 
 
-def test_a_watch_of_all_follows_the_grants(api, team):
+def test_watch_of_all_repositories_shows_only_currently_readable_ones(api, team):
     user = add_user(api, "read", f"{team}/a/")
     grant(api, user.user, "read", f"{team}/b/")
     with watching(api, user.token) as events:
@@ -111,7 +113,7 @@ def test_a_watch_of_all_follows_the_grants(api, team):
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-def test_a_watch_of_one_repository_ends_with_its_grant(api, team, is_changed):
+def test_watch_of_one_repository_ends_when_its_grant_is_revoked(api, team, is_changed):
     create(api, team)
     user = add_user(api, "read", team)
     with watching(api, user.token, repository=team) as events:
@@ -122,7 +124,7 @@ def test_a_watch_of_one_repository_ends_with_its_grant(api, team, is_changed):
             next(events)
 
 
-def test_a_deletion_is_told_to_the_readers_and_uncovers_nothing(api, team):
+def test_deletion_event_reaches_only_the_repositorys_readers(api, team):
     paths = [f"{team}/secret", f"{team}/plain", f"{team}-single"]
     _secret, plain, single = (create(api, path) for path in paths)
     user = add_user(api, "read", f"{team}/")
@@ -174,7 +176,9 @@ def test_a_fork_gives_no_hidden_refs_and_no_right_on_its_source(api, team, work)
     delete(api, fork, user.token)
 
 
-def test_a_reader_of_all_folders_does_not_see_the_exception(api, team, monkeypatch):
+def test_repository_excluded_from_a_global_reader_is_hidden_in_status_and_checks(
+    api, team, monkeypatch
+):
     create(api, team)
     user = add_user(api, "read")
     grant(api, user.user, "none", team)
@@ -191,7 +195,9 @@ def test_a_reader_of_all_folders_does_not_see_the_exception(api, team, monkeypat
     assert hidden == absent
 
 
-def test_a_search_ends_pages_early_at_readable_paths_and_builds_no_view(api, team, monkeypatch):
+def test_filtered_listing_ends_pages_early_and_leaks_no_path_in_its_page_token(
+    api, team, monkeypatch
+):
     user = add_user(api, "read", f"{team}/")
     for name in ("a", "b-secret", "c-secret", "d-secret", "e", "f", "g-WANTED", "h-wanted"):
         create(api, f"{team}/{name}")

@@ -53,7 +53,7 @@ def bundle(tmp_path_factory):
 
 @pytest.mark.parametrize("content", ["repository", "rule", "grant"])
 @pytest.mark.parametrize("below", ["", "2030/"])
-def test_a_folder_in_use_is_refused_with_the_path_that_was_meant(
+def test_target_that_is_a_used_folder_is_refused_with_a_suggested_path(
     api, admin, org, app, bundle, content, below
 ):
     folder = f"{org}/archive/"
@@ -79,7 +79,9 @@ def test_a_folder_in_use_is_refused_with_the_path_that_was_meant(
     assert not admin.repositories.fork(app, f"{org}/archive.git/").warnings
 
 
-def test_another_target_with_a_slash_works_and_warns(api, admin, org, app, bundle, tmp_path):
+def test_trailing_slash_on_an_unused_target_is_ignored_with_a_warning(
+    api, admin, org, app, bundle, tmp_path
+):
     admin.rules.set(f"{org}/", "main", no_delete=True)  # above the folders, so not in them
     create(api, f"{org}/forked-too/other")
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
@@ -115,7 +117,7 @@ def test_a_folder_that_the_caller_cannot_see_is_not_revealed(api, admin, client_
     assert answers[0] == answers[1] == answers[2]
 
 
-def test_a_writer_of_an_empty_folder_is_told_the_path_instead_of_a_missing_right(
+def test_fork_to_an_empty_writable_folder_suggests_a_path_instead_of_denying_access(
     api, client_of, org, app
 ):
     user = add_user(api, "read", app)
@@ -124,7 +126,7 @@ def test_a_writer_of_an_empty_folder_is_told_the_path_instead_of_a_missing_right
         client.repositories.fork(app, f"{org}/mine/")
 
 
-def test_a_retry_is_not_told_that_nothing_changed_once_the_folder_is_in_use(api, admin, org, app):
+def test_retried_fork_is_reported_as_applied_after_its_target_became_a_folder(api, admin, org, app):
     request_id = new_request_uuid()
     admin.repositories.fork(app, f"{org}/late/", request_id=request_id)
     create(api, f"{org}/late/other")
@@ -133,7 +135,7 @@ def test_a_retry_is_not_told_that_nothing_changed_once_the_folder_is_in_use(api,
     assert raised.value.conclusion == "applied"
 
 
-def test_a_rule_ends_only_if_no_equal_one_remains(admin, org, app):
+def test_move_warns_of_a_lost_rule_only_if_no_equal_rule_still_applies(admin, org, app):
     for path in (f"{org}/", f"{org}/team/"):
         admin.rules.set(path, "main", no_force=True)
     admin.rules.set(f"{org}/team/", "next", no_force=True)

@@ -65,7 +65,9 @@ def told(api, token, call):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_every_write_refuses_a_different_request_and_another_user(api, clients, other, app, name):
+def test_every_write_refuses_a_request_id_reused_by_another_request_or_user(
+    api, clients, other, app, name
+):
     node = SimpleNamespace(http=f"http://{api.under_test.address}", alive=lambda: True)
     call = once.request_of(name, clients[0], app, SimpleNamespace(nodes={"n1": node}, token=TOKEN))
     first = told(api, TOKEN, call)
@@ -84,14 +86,14 @@ def test_every_write_refuses_a_different_request_and_another_user(api, clients, 
     assert FOREIGN in told(api, other, call)
 
 
-def test_a_change_of_access_is_refused_for_a_user_of_the_file_too(clients, app):
+def test_users_file_admin_cannot_reuse_another_users_id_for_an_access_change(clients, app):
     request_id = str(new_request_uuid())
     clients[1].access.grant("@first", "read", app, request_id=request_id)
     with pytest.raises(errors.ApiError, match=FOREIGN):
         clients[0].access.revoke("@first", app, request_id=request_id)
 
 
-def test_a_write_to_an_absent_repository_is_not_called_applied(clients, app):
+def test_foreign_request_id_on_an_absent_repository_gives_not_found(clients, app):
     request_id = str(new_request_uuid())
     commit(clients[1], app, "main", request_id)
     with pytest.raises(errors.NotFound):
@@ -100,7 +102,9 @@ def test_a_write_to_an_absent_repository_is_not_called_applied(clients, app):
 
 @pytest.mark.parametrize("refusal", [FOREIGN, REUSED], ids=["two callers", "one caller"])
 @pytest.mark.parametrize("entries", [["shared_entry"], ["transaction"] * 2], ids=" ".join)
-def test_of_two_that_race_one_is_refused(api, clients, app, monkeypatch, entries, refusal):
+def test_one_of_two_racing_requests_with_the_same_id_is_refused(
+    api, clients, app, monkeypatch, entries, refusal
+):
     clients = clients if refusal == FOREIGN else clients[:1] * 2
     core, request_id, branches = api.under_test.core, str(new_request_uuid()), ("one", "two")
     sharing = api.under_test.edge.writes.entry_sharing

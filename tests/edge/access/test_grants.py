@@ -61,7 +61,7 @@ def test_a_public_repository_keeps_its_writers_and_takes_no_anonymous_push(api, 
     assert advertised(api, path, None).status == 401
 
 
-def test_the_longest_path_of_each_name_counts_and_the_highest_role_holds(api, team):
+def test_most_specific_grant_per_subject_applies_and_the_highest_role_wins(api, team):
     user, path = add_user(api, "write", f"{team}/"), f"{team}/secret/app"
     create(api, path)
     grant(api, user.user, "none", f"{team}/secret/")
@@ -90,7 +90,7 @@ def test_a_grant_follows_a_rename_and_ends_with_a_deletion(api, team):
     assert reading(api, new, user.token) == "NOT_FOUND"
 
 
-def test_an_admin_of_a_path_grants_only_there_and_not_to_anyone(api, team):
+def test_folder_admin_cannot_grant_outside_the_folder_or_make_it_public(api, team):
     lead, other, root = add_user(api, "admin", f"{team}/"), add_user(api), add_user(api, "admin")
     grant(api, other.user, "read", f"{team}/sub/", lead.token)
     for subject, path in ((other.user, "/"), (other.user, f"{team}2/"), ("@anyone", f"{team}/")):
@@ -99,7 +99,7 @@ def test_an_admin_of_a_path_grants_only_there_and_not_to_anyone(api, team):
     revoke(api, root.user, f"{team}/", root.token)  # an admin from above cannot be shut out
 
 
-def test_repeating_the_creation_of_another_user_makes_no_admin(api, team):
+def test_replaying_another_users_create_request_gives_no_admin_role(api, team):
     asked = repository_pb2.CreateRepositoryRequest(
         path=f"{team}/app", request_id=str(new_request_uuid())
     )
@@ -127,7 +127,7 @@ def test_grants_are_listed_in_pages_below_a_path(api, team):
     assert [path for _, path in listed(path=f"{team}/app.git")] == [f"{team}/app"]
 
 
-def test_advice_for_a_wide_grant_says_what_it_opens(api, team, tmp_path):
+def test_advice_for_a_wide_grant_says_that_it_covers_all_repositories(api, team, tmp_path):
     reader = add_user(api, "read", f"{team}/")
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
 

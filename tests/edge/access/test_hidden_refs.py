@@ -70,7 +70,7 @@ def test_a_hidden_ref_is_not_listed_nor_cloned(
     assert shown == ""
 
 
-def test_what_a_hidden_ref_reaches_is_refused_by_name_and_by_id(
+def test_fetch_of_a_hidden_ref_or_its_objects_is_refused(
     server: EdgeUnderTest, secret: tuple[str, str], path: str, tmp_path: Path
 ) -> None:
     git("init", "--quiet", str(tmp_path))
@@ -96,7 +96,7 @@ def test_what_a_hidden_ref_reaches_is_refused_by_name_and_by_id(
 
 @pytest.mark.parametrize("deepening", ["deepen 2147483647", "deepen 5", "deepen-since 1"])
 @pytest.mark.parametrize("relative", [False, True])
-def test_a_hidden_commit_is_no_end_of_history_to_go_on_from(
+def test_shallow_line_with_a_hidden_commit_does_not_reveal_its_parents(
     server: EdgeUnderTest, work: WorkTree, path: str, deepening: str, relative: bool
 ) -> None:
     """Who says that it is shallow there would be given its parents."""
@@ -122,7 +122,7 @@ def test_a_hidden_commit_is_no_end_of_history_to_go_on_from(
     assert parent not in sent
 
 
-def test_a_have_of_a_hidden_commit_is_no_oracle_for_its_content(
+def test_have_line_with_a_hidden_commit_is_not_acknowledged(
     server: EdgeUnderTest, secret: tuple[str, str], work: WorkTree, path: str
 ) -> None:
     """A client that names a secret as its own gets nothing that it could not fetch without it."""
@@ -148,7 +148,7 @@ def test_a_push_to_a_hidden_ref_is_refused_in_gits_words(
     ]
 
 
-def test_what_looks_alike_is_not_hidden(
+def test_ref_that_only_resembles_a_hidden_prefix_stays_visible(
     server: EdgeUnderTest, secret: tuple[str, str], work: WorkTree, path: str
 ) -> None:
     work.git("push", "--quiet", server.url(path), "main:refs/internals/x")
@@ -156,7 +156,7 @@ def test_what_looks_alike_is_not_hidden(
 
 
 @pytest.mark.parametrize("prefix", ["", "refs", "refs/", "refs/heads", "heads", "refs/x/", "a b"])
-def test_a_wrong_prefix_is_a_mistake_in_the_configuration(prefix: str) -> None:
+def test_invalid_hidden_ref_prefix_is_a_configuration_error(prefix: str) -> None:
     with pytest.raises(ValidationError, match="start of ref names"):
         GitSection(hidden_refs=(prefix,))
 

@@ -41,7 +41,7 @@ def files(tmp_path_factory):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_key_of_putty_is_the_same_key(files, encoding):
+def test_key_in_putty_format_parses_to_the_same_key(files, encoding):
     assert openssh_line(files["putty"].encode(encoding)) == f"{files['line']} Zoë's laptop: 2030"
 
 
@@ -136,7 +136,7 @@ def offer(request, api, tmp_path, caplog):
     return to_a_file if request.param in ("users file", "demo") else to_the_node
 
 
-def test_every_place_takes_a_wrapped_key_or_puttys_and_names_what_is_no_key(offer, files):
+def test_every_key_input_accepts_wrapped_and_putty_keys_and_explains_refusals(offer, files):
     assert offer(files["putty"]) is None
     assert offer(textwrap.fill(f"{files['line']} Zoë's laptop: 2030", 40)) is None
     assert "has options" in offer(f'from="10.0.0.1" {files["line"]}')

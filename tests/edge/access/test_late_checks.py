@@ -39,13 +39,13 @@ def test_no_cookie_or_transfer_token_is_made_without_a_credential(api, node, tea
         node.do(node.edge.access.lfs_tokens.issue_headers(ANONYMOUS, resource, "download"))
 
 
-def test_a_token_whose_cookies_would_not_fit_into_a_header_gets_none(api, node, team):
+def test_token_too_long_for_a_cookie_is_refused_a_session(api, node, team):
     identity = identity_of(node, Platform(api, team).token(padding="x" * 16_000))
     with pytest.raises(PermissionDenied, match="too long for a cookie"):
         node.do(node.edge.access.cookies.sealed(identity))
 
 
-def test_an_owner_needs_a_valid_credential_and_a_current_node(api, node):
+def test_webhook_owner_check_needs_a_valid_credential_and_an_up_to_date_node(api, node):
     owners = node.edge.external.owners
     identity = identity_of(node, (user := add_user(api, "admin")).token)
     record = in_loop(node, owners.record, identity, "webhook", Resource("/"))
@@ -91,7 +91,9 @@ def test_a_cut_off_node_answers_alike_for_hidden_and_absent_repositories(api, te
     assert answers == {"UNAVAILABLE"}
 
 
-def test_a_reader_does_not_get_the_answer_to_anothers_undeletion(api, client, endpoint, team):
+def test_reader_cannot_get_the_stored_result_of_another_users_undeletion(
+    api, client, endpoint, team
+):
     key = create(api, f"{team}/secret-name")
     client.repositories.delete(f"{team}/secret-name")
     request_id = str(new_request_uuid())

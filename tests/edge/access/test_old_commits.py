@@ -105,7 +105,9 @@ def later(api, monkeypatch):
     )
 
 
-def test_outsiders_have_minutes_and_readers_with_a_grant_have_weeks(api, app, later):
+def test_force_pushed_commit_is_readable_briefly_by_the_public_and_longer_by_readers(
+    api, app, later
+):
     reader = add_user(api, "read", app.path).token
     outsiders = [None, add_user(api).token, mint(api, "elsewhere/")]
     grant(api, "@anyone", "read", app.path)
@@ -121,7 +123,9 @@ def test_outsiders_have_minutes_and_readers_with_a_grant_have_weeks(api, app, la
 
 
 @pytest.mark.parametrize("how", ["grant", "rename"])
-def test_what_was_taken_back_in_private_has_no_grace(api, app, how, monkeypatch):
+def test_commit_dropped_while_private_is_not_readable_once_the_repository_is_public(
+    api, app, how, monkeypatch
+):
     monkeypatch.setattr(forks, "_STEPS_MAX", 0)  # a worker walks
     folder = f"{unique('public')}/"
     grant(api, "@anyone", "read", folder)
@@ -141,7 +145,7 @@ def test_what_was_taken_back_in_private_has_no_grace(api, app, how, monkeypatch)
             outsider.commits.get(app.path, app.blob[:8])
 
 
-def test_an_admin_opens_the_past_to_outsiders_or_closes_it_to_readers(api, client, app, later):
+def test_admin_can_open_old_commits_to_the_public_or_close_them_to_readers(api, client, app, later):
     reader, writer = (add_user(api, role, app.path).token for role in ("read", "write"))
     grant(api, "@anyone", "read", app.path)
     app.take_back()
@@ -155,7 +159,7 @@ def test_an_admin_opens_the_past_to_outsiders_or_closes_it_to_readers(api, clien
         client.repositories.update(app.path, past_open=True)
 
 
-def test_a_reader_gets_only_what_refs_have_reached_since_its_grant(api, app, later):
+def test_reader_cannot_get_commits_that_were_dropped_before_its_grant(api, app, later):
     early, returning = (add_user(api, "read", app.path) for _ in range(2))
     revoke(api, returning.user, app.path)
     app.take_back()
@@ -168,7 +172,7 @@ def test_a_reader_gets_only_what_refs_have_reached_since_its_grant(api, app, lat
     assert not app.api_gives_secret(mint(api, app.path))  # an admin's token for somebody else
 
 
-def test_access_begins_with_the_last_change_that_was_needed_for_it(api, client, app):
+def test_old_commits_are_readable_only_since_the_user_last_gained_access(api, client, app):
     folder, other, group = app.path.removesuffix("app"), f"{unique('other')}/", f"@{unique('g')}"
     member, excluded, disabled, purged = (add_user(api, "read", folder) for _ in range(4))
     joiner, neighbour = add_user(api), add_user(api, "read", other)
@@ -193,7 +197,9 @@ def test_access_begins_with_the_last_change_that_was_needed_for_it(api, client, 
     assert [app.api_gives_secret(user.token) for user in (member, neighbour)] == [True, False]
 
 
-def test_a_refusal_takes_many_short_jobs_and_a_path_takes_none(api, app, monkeypatch):
+def test_refusal_by_id_walks_history_in_short_jobs_and_a_read_by_path_needs_no_walk(
+    api, app, monkeypatch
+):
     app.take_back()
     walks = api.under_test.edge.base.metrics.queries.labels("reached", "worker")._value
     monkeypatch.setattr(fork_walks, "_WALK_S", 0)

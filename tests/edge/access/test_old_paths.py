@@ -113,7 +113,9 @@ def can_read(api, path, token):
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_clone_gets_the_repository_and_a_notice(api, work, tmp_path, old, new, version):
+def test_clone_from_a_former_path_works_and_prints_a_rename_notice(
+    api, work, tmp_path, old, new, version
+):
     url = api.under_test.url(old, add_user(api, "read", new).token)
     cloned = git("-c", f"protocol.version={version}", "clone", url, str(tmp_path / "clone"))
     assert f"was renamed to {new!r}" in cloned.stderr
@@ -124,7 +126,7 @@ def test_a_clone_gets_the_repository_and_a_notice(api, work, tmp_path, old, new,
     assert "renamed" not in git("-c", f"protocol.version={version}", *again).stderr
 
 
-def test_only_the_rights_on_the_present_path_count(api, team, old, new):
+def test_former_path_is_authorized_by_the_rights_on_the_current_path(api, team, old, new):
     platform = Platform(api, f"{team}/")
 
     def signed(path):
@@ -154,7 +156,9 @@ def test_a_public_repository_is_served_without_a_credential(api, team, old, new)
     assert f"/{old}.git".encode() in page.body
 
 
-def test_the_past_needs_its_own_right_there_too(api, client, old, new):
+def test_reading_a_past_revision_at_a_former_path_needs_more_than_read_access(
+    api, client, old, new
+):
     revision = client.repositories.get(new).revision
     at = f".git/at/{revision.incarnation}.{revision.counter}"
     assert git("ls-remote", api.under_test.url(old) + at).stdout
@@ -163,7 +167,7 @@ def test_the_past_needs_its_own_right_there_too(api, client, old, new):
     assert "403" in git("ls-remote", api.under_test.url(old, reader) + at, check=False).stderr
 
 
-def test_an_lfs_link_outlasts_a_rename_but_not_a_new_repository(api, team, new):
+def test_lfs_download_link_survives_a_rename_until_the_path_is_reused(api, team, new):
     lfs = Lfs(api.under_test.address, new)
     download, upload = lfs.link("download", FILE), lfs.link("upload", b"more")
     rename(api, new, f"{team}/last")
@@ -177,7 +181,7 @@ def test_an_lfs_link_outlasts_a_rename_but_not_a_new_repository(api, team, new):
 
 @pytest.mark.parametrize("is_admin", [True, False])
 @pytest.mark.parametrize("target", ["info/refs?service=git-upload-pack", "archive/main.tar"])
-def test_a_node_that_learns_of_the_rename_late_serves_it_too(
+def test_node_that_learns_of_the_rename_late_still_serves_the_former_path(
     api, monkeypatch, old, new, is_admin, target
 ):
     token = TOKEN if is_admin else add_user(api, "read", new).token
@@ -213,7 +217,7 @@ def test_a_purge_frees_the_former_paths(api, client, monkeypatch, work, old, new
     assert "former path" not in work.git("push", api.under_test.url(old, WRITER), "main").stderr
 
 
-def test_an_admin_takes_a_deleted_repositorys_former_path_for_good(api, client, old, new):
+def test_former_path_reused_by_an_admin_is_not_restored_by_an_undeletion(api, client, old, new):
     key = client.repositories.delete(new).repository_id
     create(api, old)
     delete(api, old)
@@ -222,7 +226,7 @@ def test_an_admin_takes_a_deleted_repositorys_former_path_for_good(api, client, 
     assert not can_read(api, old, TOKEN)
 
 
-def test_a_hidden_repository_that_took_the_path_ends_the_advice(api, old, new):
+def test_rename_hint_stops_once_an_unreadable_repository_takes_the_former_path(api, old, new):
     reader = add_user(api, "read", new).token
     create(api, old)
 
@@ -243,7 +247,9 @@ def test_the_audit_shows_who_still_uses_a_former_path(api, client, old, new):
     eventually(lambda: wanted <= records())
 
 
-def test_a_guest_is_checked_for_the_present_path(api, client, team, old, new):
+def test_callback_login_at_a_former_path_is_checked_against_the_current_path(
+    api, client, team, old, new
+):
     with serving_hook() as there, serving_hook() as here:
         there.answer = lambda asked: {"allow": True, "user": "ann"} if asked["token"] == "a" else NO
         client.callbacks.set(f"{team}/b/", there.url, secret=SECRET, authenticates=True)
@@ -299,7 +305,9 @@ def test_writers_are_refused_and_told_the_new_path(api, work, team, old, new):
     assert listed(api, TOKEN, path_prefix=team) == [new]
 
 
-def test_others_learn_no_path_and_create_nothing_by_a_push(api, work, team, old, new):
+def test_push_by_a_non_reader_to_a_former_path_reveals_and_creates_nothing(
+    api, work, team, old, new
+):
     for folder in ("a/", "c/"):
         for answer in refusals(api, work, old, add_user(api, "write", f"{team}/{folder}").token):
             assert "renamed" not in answer
@@ -374,7 +382,7 @@ def test_a_dry_run_warns_that_it_would_take_a_former_path(api, client, team, old
     assert "former path" in str(call.trailing_metadata())
 
 
-def test_an_admin_of_its_folder_may_take_it_and_is_warned(api, work, team, old, new):
+def test_folder_admin_may_reuse_a_former_path_and_is_warned(api, work, team, old, new):
     request = repository_pb2.CreateRepositoryRequest(path=old)
     for token, is_told in [(add_user(api, "write", f"{team}/a/").token, False), (WRITER, True)]:
         refused = api.refused(api.repositories.CreateRepository, request, token)
@@ -387,7 +395,7 @@ def test_an_admin_of_its_folder_may_take_it_and_is_warned(api, work, team, old, 
     work.git("push", api.under_test.url(old, token), "main")
 
 
-def test_a_push_takes_no_path_that_became_a_former_one_during_it(api, monkeypatch, work, team):
+def test_push_fails_if_its_new_path_becomes_a_former_path_meanwhile(api, monkeypatch, work, team):
     edge, old = api.under_test.edge, f"{team}/old"
     reserve = edge.writes.reservations.reserve
 
@@ -419,7 +427,7 @@ def rename_before(api, monkeypatch, kind, old, new):
     monkeypatch.setattr(core, "propose", rename_first)
 
 
-def test_a_rename_right_after_the_check_frees_no_path_for_a_setup_script(
+def test_create_with_keep_former_path_fails_if_a_rename_races_its_check(
     api, client, monkeypatch, team
 ):
     rename_before(api, monkeypatch, "reserve_path", f"{team}/old", f"{team}/new")
@@ -429,7 +437,7 @@ def test_a_rename_right_after_the_check_frees_no_path_for_a_setup_script(
 
 
 @pytest.mark.parametrize("kind", ["reserve_path", "rename_path"])
-def test_a_rename_right_after_the_check_frees_no_path_for_others(api, monkeypatch, team, kind):
+def test_writer_cannot_take_a_former_path_by_racing_the_rename(api, monkeypatch, team, kind):
     old, own, token = f"{team}/old", f"{team}/own", add_user(api, "write", f"{team}/").token
     create(api, own, token)
     rename_before(api, monkeypatch, kind, old, f"{team}/new")

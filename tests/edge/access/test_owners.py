@@ -34,7 +34,7 @@ def acts_as(api, owner, path):
     return api.under_test.do(ask(api.under_test.edge))
 
 
-def test_the_right_ends_with_that_of_the_user(api, team):
+def test_webhook_owner_loses_authority_when_demoted_disabled_or_removed(api, team):
     folder = f"{team}/"
     made = add_user(api, "admin", folder)
     owner, user = record(api, made.token), made.user
@@ -51,7 +51,7 @@ def test_the_right_ends_with_that_of_the_user(api, team):
     assert "another user has that name" in acts_as(api, owner, folder)
 
 
-def test_only_an_admin_of_everything_outlasts_its_token(api, team, monkeypatch):
+def test_only_a_root_admin_stays_a_valid_owner_after_token_expiry(api, team, monkeypatch):
     users = [add_user(api, "admin", path) for path in (f"{team}/", "/")]
     narrow, wide = (record(api, made.token) for made in users)
     monkeypatch.setattr(api.under_test.edge.replica.directory, "now_ms", lambda: 2**60)
@@ -59,14 +59,14 @@ def test_only_an_admin_of_everything_outlasts_its_token(api, team, monkeypatch):
     assert acts_as(api, wide, f"{team}/") == users[1].user
 
 
-def test_a_user_of_the_file(api, monkeypatch):
+def test_owner_from_the_users_file_is_valid_until_removed_from_the_file(api, monkeypatch):
     owner = record(api, TOKEN)
     assert acts_as(api, owner, "/") == "admin"
     monkeypatch.delitem(api.under_test.edge.base.users_file.users.roles, "admin")
     assert "auth.tokens_file" in acts_as(api, owner, "/")
 
 
-def test_a_signed_token_owns_nothing(api, team):
+def test_signed_token_cannot_own_a_webhook(api, team):
     create(api, f"{team}/app")
     with pytest.raises(PermissionDenied, match="signed token"):
         record(api, mint(api, f"{team}/app"))
@@ -80,7 +80,9 @@ def test_a_signed_token_owns_nothing(api, team):
         ({"lease_problem": "late"}, "no lease"),
     ],
 )
-def test_a_site_that_may_be_superseded_is_silent(api, monkeypatch, condition, reason):
+def test_possibly_superseded_cluster_may_make_no_outbound_calls(
+    api, monkeypatch, condition, reason
+):
     node = api.under_test
     outbound_policy = OutboundPolicy(node.edge.base.core, node.edge.config.node)
     with monkeypatch.context() as patch:
@@ -89,7 +91,7 @@ def test_a_site_that_may_be_superseded_is_silent(api, monkeypatch, condition, re
     assert node.do(outbound_policy.reason()) == ""
 
 
-def test_a_rehearsal_is_silent(api, tmp_path):
+def test_rehearsal_cluster_may_make_no_outbound_calls(api, tmp_path):
     node = api.under_test
     (tmp_path / REHEARSAL_FILE).touch()
     section = node.edge.config.node.model_copy(update={"data_dir": tmp_path})

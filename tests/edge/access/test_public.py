@@ -74,7 +74,7 @@ def test_a_token_sees_the_events_of_a_public_repository_until_its_deletion(api, 
     assert first.repository_id == deleted[1]
 
 
-def test_an_admin_of_a_path_makes_it_less_public_and_never_more(api, team):
+def test_folder_admin_can_reduce_public_access_but_not_widen_it(api, team):
     lead, app = add_user(api, "admin", f"{team}/").token, f"{team}/app"
     create(api, app)
     grant(api, "@anyone", "write", f"{team}/")
@@ -125,7 +125,7 @@ def test_no_undeletion_publishes_a_repository(api, team):
     undelete(api, shown, "", lead)
 
 
-def test_an_empty_token_opens_nothing(api, team):
+def test_empty_token_is_refused_even_if_its_digest_is_registered(api, team):
     token = user_pb2.TokenOptions(sha256=hashlib.sha256(b"").digest())
     request = user_pb2.AddUserRequest(user=unique("user"), role="ROLE_READ", token=token)
     api.call(api.users.AddUser, request)

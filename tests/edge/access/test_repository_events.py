@@ -100,7 +100,7 @@ def keep(paths, events):
     return paths
 
 
-def test_an_import_in_parts_is_told_under_its_path_and_resumes_anywhere(
+def test_multi_part_import_has_events_under_its_path_that_resume_at_any_cursor(
     api, admin, connect, team, start, news, bundles, monkeypatch
 ):
     monkeypatch.setattr(event_stream, "_CHANGES_PER_MESSAGE", 3)
@@ -117,7 +117,7 @@ def test_an_import_in_parts_is_told_under_its_path_and_resumes_anywhere(
         assert news(watch(tenant, event.cursor)) == events[count:]
 
 
-def test_a_temporary_path_is_told_to_nobody(admin, team, start, news):
+def test_temporary_restore_path_appears_in_no_event(admin, team, start, news):
     temporary, live = f"{team}/{RESTORING}", watch(admin, start)
     admin.repositories.create(temporary)
     assert news(live) == []
@@ -154,7 +154,7 @@ def test_a_rename_names_each_path_only_to_its_readers(api, admin, connect, team,
     assert seen_by(after)[-1] == ("deleted", new, "", "")
 
 
-def test_a_deletion_keeps_its_path_after_an_undelete_elsewhere(
+def test_deletion_event_keeps_its_path_after_an_undeletion_elsewhere(
     api, admin, connect, team, start, news
 ):
     tenant, mine = connect(add_user(api, "read", f"{team}/a/").token), f"{team}/a/app"
@@ -166,7 +166,7 @@ def test_a_deletion_keeps_its_path_after_an_undelete_elsewhere(
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_events_keep_the_list_of_repositories(
+def test_replaying_events_reproduces_the_repository_listing(
     api, admin, connect, team, start, news, work, bundles, seed, monkeypatch
 ):
     for module in (event_history, event_stream):
@@ -219,7 +219,7 @@ def test_events_keep_the_list_of_repositories(
             assert news(watch(client, events[count].cursor)) == events[count + 1 :]
 
 
-def test_a_rename_stands_between_the_changes_around_it(admin, team, start, news):
+def test_rename_events_are_ordered_with_creations_and_deletions(admin, team, start, news):
     admin.repositories.create(f"{team}/a")
     admin.repositories.rename(f"{team}/a", f"{team}/b")
     admin.repositories.create(f"{team}/a")

@@ -79,7 +79,7 @@ def own_grants(client, path):
 
 
 @pytest.mark.parametrize("how", ["fork", "undelete", "undelete below", "push", "push with LFS"])
-def test_the_printed_command_lifts_what_was_kept(api, client, run, team, app, member, how):
+def test_printed_command_removes_an_inherited_exclusion(api, client, run, team, app, member, how):
     path = f"{team}/it's" if how == "fork" else app
     if how == "fork":
         said = run("repo", "fork", app, path)
@@ -112,7 +112,7 @@ def test_a_push_to_a_former_path_keeps_the_exclusions(
     assert not can_fetch(api, app, member.token)
 
 
-def test_the_printed_command_takes_no_path_for_an_option(api, client, run, team):
+def test_printed_command_works_for_a_path_that_starts_with_a_dash(api, client, run, team):
     push_tag(api, path := f"-{team}/app")
     grant(api, f"@{team}", "none", path)
     client.repositories.delete(path)
@@ -121,7 +121,7 @@ def test_the_printed_command_takes_no_path_for_an_option(api, client, run, team)
     assert own_grants(client, path) == {}
 
 
-def test_what_was_lifted_stays_lifted(api, client, team, app):
+def test_removed_exclusion_does_not_return_after_a_retry_or_an_undeletion(api, client, team, app):
     request_id = str(new_request_uuid())
     client.repositories.fork(app, f"{app}2", request_id=request_id)
     revoke(api, f"@{team}", f"{app}2")
@@ -137,7 +137,7 @@ def test_what_was_lifted_stays_lifted(api, client, team, app):
 
 
 @pytest.mark.parametrize("how", ["fork", "separate fork", "push"])
-def test_an_excluded_caller_becomes_admin_or_is_refused(
+def test_excluded_user_becomes_admin_of_a_copy_but_its_minted_token_is_refused(
     api, client, endpoint, team, app, member, how
 ):
     grant(api, member.user, "read", app)
@@ -176,13 +176,13 @@ def test_a_failed_push_that_created_its_repository_does_not_say_that_nothing_was
     assert "nothing was changed" not in said
 
 
-def test_a_push_starts_afresh_after_a_purge(api, client, app):
+def test_repository_pushed_after_a_purge_inherits_no_exclusions(api, client, app):
     client.repositories.purge(client.repositories.delete(app).repository_id)
     assert push_tag(api, app)[0]
     assert own_grants(client, app) == {}
 
 
-def test_a_fork_keeps_more_exclusions_than_it_compares_or_names(api, client, team, app):
+def test_fork_keeps_all_of_many_exclusions_and_bounds_its_warnings(api, client, team, app):
     for number in range(restrictions._COMPARED_MAX + 10):
         grant(api, f"@group{number}", "read", f"{team}/")
         grant(api, f"@group{number}", "none", app)
@@ -201,7 +201,7 @@ def test_warnings_name_only_what_the_caller_may_list(api, run, team, app):
     assert f"gives {gainer.user} (read) a" in run("repo", "fork", app, f"{team}/open/fork")
 
 
-def test_an_unrestricted_fork_or_push_takes_two_entries_and_says_nothing(api, run, team):
+def test_unrestricted_fork_or_push_takes_two_log_entries_and_gives_no_warning(api, run, team):
     add_user(api, "write", f"{team}/")
     server = api.under_test
     push_tag(api, f"{team}/app")
@@ -213,7 +213,9 @@ def test_an_unrestricted_fork_or_push_takes_two_entries_and_says_nothing(api, ru
 
 
 @pytest.mark.parametrize("action", ["read", "write"])
-def test_what_was_authorized_during_a_fork_is_checked_again(api, client, app, member, action):
+def test_request_authorized_before_a_fork_completes_is_checked_again(
+    api, client, app, member, action
+):
     server, path = api.under_test, f"{app}2"
     server.do(server.edge.writes.reservations.reserve(path, Origin.of_node("admin")))
 
@@ -260,7 +262,7 @@ def test_commands_name_the_integrations_that_stop(api, client, endpoint, run, te
     assert "pushes continue without it" in undeletion
 
 
-def test_a_move_names_the_webhook_whose_owner_is_no_admin_there(api, endpoint, team, app, hook):
+def test_move_warns_if_a_webhooks_owner_is_no_admin_at_the_new_path(api, endpoint, team, app, hook):
     lead = add_user(api, "admin", f"{team}/")
     grant(api, lead.user, "write", f"{team}-other/")
     with Client(endpoint, token=lead.token) as user:
@@ -269,7 +271,9 @@ def test_a_move_names_the_webhook_whose_owner_is_no_admin_there(api, endpoint, t
     assert "is no longer an admin" in warnings[0]
 
 
-def test_commands_name_the_bindings_that_pass_to_another_repository(api, client, run, team, app):
+def test_commands_name_the_ci_bindings_that_now_match_another_repository(
+    api, client, run, team, app
+):
     with serving_provider() as ci:
         client.access.add_oidc_issuer(ci.name, ci.url, audience=AUDIENCE)
         for name, path in ("exact", app), ("folder", f"{team}/"), ("longer", f"{app}lication"):
@@ -290,7 +294,7 @@ def test_commands_name_the_bindings_that_pass_to_another_repository(api, client,
     assert named("create", app, token=mint(api, f"{team}/", write=True)) == []
 
 
-def test_a_move_keeps_the_none_of_its_old_folder(api, client, run, team):
+def test_moved_repository_keeps_the_exclusions_of_its_old_folder(api, client, run, team):
     reader, creator = add_user(api, "read", f"{team}/"), add_user(api, "write", f"{team}/")
     invited = add_user(api, "read", f"{team}/open/")
     secret, moved = f"{team}/secret/app", f"{team}/open/app"

@@ -39,7 +39,7 @@ def move_away(api, path, new_path):
 @pytest.mark.parametrize(
     "name", ["CreateRepository", "ForkRepository", "RenameRepository", "DeleteRepository"]
 )
-def test_another_caller_gets_no_kept_answer(api, team, name):
+def test_another_caller_cannot_get_the_stored_result_of_a_request_id(api, team, name):
     path, new_path, method = f"{team}/app", f"{team}/new", getattr(api.repositories, name)
     request = getattr(PB, f"{name}Request")(path=new_path, request_id=new_id())
     if hasattr(request, "new_path"):
@@ -69,7 +69,7 @@ def test_another_caller_gets_no_report_of_a_push_and_no_id_of_a_token(api, team)
     assert FOREIGN in api.refused(api.users.CreateToken, request, second.token).text
 
 
-def test_the_id_of_a_creation_lets_no_push_into_the_moved_repository(api, team):
+def test_reusing_a_create_requests_id_cannot_push_to_the_moved_repository(api, team):
     request = PB.CreateRepositoryRequest(path=f"{team}/app", request_id=new_id())
     api.call(api.repositories.CreateRepository, request)
     move_away(api, request.path, f"{team}-secret")
@@ -97,7 +97,7 @@ def test_a_retried_fork_grants_nothing_on_the_moved_repository(api, team):
     assert reading(api, f"{team}-secret", user.token) == "NOT_FOUND"
 
 
-def test_a_creator_retries_a_rename_and_a_deletion(api, team):
+def test_creators_retried_rename_and_deletion_get_their_original_results(api, team):
     user, other = (add_user(api, "write", f"{team}/") for _ in range(2))
     old, new = f"{team}/old", f"{team}/new"
     create(api, old, user.token)
@@ -117,7 +117,7 @@ def test_a_creator_retries_a_rename_and_a_deletion(api, team):
 
 
 @pytest.mark.parametrize("loss", ["rename", "delete", "revoke", "lower"])
-def test_a_retry_after_the_grant_went_says_that_it_was_applied(api, team, work, loss):
+def test_retry_after_losing_access_is_reported_as_applied_before(api, team, work, loss):
     oid = work.commit("first")
     work.git("push", api.under_test.url(team), "main")
     user, outsider = add_user(api, "admin", team), add_user(api)
@@ -144,7 +144,7 @@ def test_a_retry_after_the_grant_went_says_that_it_was_applied(api, team, work, 
         assert api.refused(method, request, outsider.token).info.reason == "NOT_FOUND"
 
 
-def test_a_retried_push_finishes_the_grant_of_its_creator(api, team, monkeypatch):
+def test_retried_first_push_adds_the_missing_admin_grant_for_the_creator(api, team, monkeypatch):
     user, path, request_id = add_user(api, "write", f"{team}/"), f"{team}/app", new_id()
     with monkeypatch.context() as patch:
         patch.setattr(

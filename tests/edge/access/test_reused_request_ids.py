@@ -64,7 +64,7 @@ def in_pieces(api, app, request_id, *files):
 
 
 @pytest.mark.usefixtures("first_node")
-def test_a_second_user_is_not_reported_as_disabled(client, once):
+def test_disabling_a_second_user_under_the_same_id_is_refused(client, once):
     alice, bob = unique("alice"), unique("bob")
     client.users.add(alice)
     client.users.add(bob)
@@ -98,7 +98,7 @@ def test_a_commit_with_another_path_or_content_is_refused(api, client, app, once
         in_pieces(api, app, request_id, [b"a"], [b"b", b"c"])
 
 
-def test_a_forced_change_is_another_request(client, app, once):
+def test_same_request_id_with_force_added_is_refused(client, app, once):
     fork = client.repositories.fork(app, f"{app}-fork").path
     put(client, fork, "second", b"")
 
@@ -122,7 +122,7 @@ def test_another_bundle_for_the_same_path_is_refused(client, app, once, tmp_path
     assert client.imports.from_bundle(f"{app}-copy", old, **once) == first
 
 
-def test_a_second_repository_is_not_reported_as_deleted(client, team, once):
+def test_deleting_a_second_repository_under_the_same_id_is_refused(client, team, once):
     for name in "ab":
         client.repositories.create(f"{team}/{name}")
     client.repositories.delete(f"{team}/a", **once)
@@ -133,7 +133,7 @@ def test_a_second_repository_is_not_reported_as_deleted(client, team, once):
 
 
 @pytest.mark.usefixtures("first_node")
-def test_a_second_repositorys_past_is_not_reported_as_closed(client, team, once):
+def test_closing_the_past_of_a_second_repository_under_the_same_id_is_refused(client, team, once):
     first, second = (client.repositories.create(f"{team}/{name}").path for name in "ab")
     client.repositories.update(second, past_open=True)
     client.repositories.update(first, past_open=False, **once)
@@ -143,7 +143,9 @@ def test_a_second_repositorys_past_is_not_reported_as_closed(client, team, once)
 
 
 @pytest.mark.usefixtures("first_node")
-def test_a_retry_may_have_other_chunks_another_token_or_another_batch(api, client, app, once):
+def test_retry_is_recognized_despite_other_chunking_generated_token_or_batching(
+    api, client, app, once
+):
     first = in_pieces(api, app, once["request_id"], [b"a", b"b", b"c"])
     assert in_pieces(api, app, once["request_id"], [b"ab", b"c"]) == first
 
@@ -160,7 +162,7 @@ def test_a_retry_may_have_other_chunks_another_token_or_another_batch(api, clien
     assert client.refs.exists(app, "refs/heads/new")
 
 
-def test_the_stored_digest_is_the_one_that_the_last_release_compares(api, team):
+def test_stored_request_digest_stays_compatible_with_the_last_release(api, team):
     request = repository_pb2.CreateRepositoryRequest(request_id=str(new_request_uuid()), path=team)
     api.call(api.repositories.CreateRepository, request)
 

@@ -50,7 +50,9 @@ def role(api: Api, request: pytest.FixtureRequest) -> Iterator[Role]:
     api.under_test.edge.base.users_file.users = before
 
 
-def test_a_role_may_do_its_part(api: Api, role: Role, path: str) -> None:
+def test_each_role_may_make_only_the_calls_of_its_rank_or_below(
+    api: Api, role: Role, path: str
+) -> None:
     for needed, call in CALLS:
         if RANK[role] >= RANK[needed]:
             call(api, path)

@@ -79,7 +79,7 @@ def test_ed25519_is_a_name_of_eddsa(api, team, app):
     assert reading(api, app, signed(Platform(api, team), {"alg": "Ed25519"})) == "OK"
 
 
-def test_a_wrong_header_and_null_are_refused_by_name(api, team, app):
+def test_invalid_jwt_header_or_null_claim_is_refused_with_the_reason(api, team, app):
     platform, request = Platform(api, team), repository_pb2.GetRepositoryRequest(path=app)
     nulls = ("refs", "repositories", "repository_ids", "operations", "iat", "nbf", "aud")
     for words, token in (
@@ -94,7 +94,7 @@ def test_a_wrong_header_and_null_are_refused_by_name(api, team, app):
         assert (refused.code, words in refused.text) == ("UNAUTHENTICATED", True), refused.text
 
 
-def test_an_empty_list_of_refs_opens_none_also_in_a_minted_token(api, team, app, work):
+def test_empty_refs_claim_allows_no_push_even_through_a_minted_token(api, team, app, work):
     token = Platform(api, team).token(operations=["write"], refs=[])
     work.commit("first")
     for each in (token, mint(api, app, token, write=True)):
@@ -116,7 +116,7 @@ def test_a_node_whose_clock_is_behind_goes_by_log_time(api, team, app, monkeypat
     assert reading(api, app, platform.token()) == "OK"
 
 
-def test_only_the_registered_key_signs(api, team, app):
+def test_token_signed_by_an_unregistered_key_is_refused(api, team, app):
     platform = Platform(api, team, "RS256")
     claims = platform.claims()
     start = jwt.encode(claims, jwt.Key.from_secret(b"x" * 32)).rpartition(".")[0]
@@ -130,7 +130,7 @@ def test_only_the_registered_key_signs(api, team, app):
         assert reading(api, app, token) == "UNAUTHENTICATED"
 
 
-def test_a_token_exceeds_neither_its_claims_nor_its_issuer(api, team, app, work):
+def test_token_is_limited_by_both_its_claims_and_its_issuers_scope(api, team, app, work):
     platform = Platform(api, team, operations=["read", "write"])
     alike = [f"{app}2", f"{team}/App", f"{app}/sub", f"{team}2/app"]
     ids = [create(api, path) for path in alike]
@@ -144,7 +144,7 @@ def test_a_token_exceeds_neither_its_claims_nor_its_issuer(api, team, app, work)
     assert f"may not create '{team}/new'" in pushed.stderr
 
 
-def test_a_revocation_ends_what_was_minted_until_now(api, team, app):
+def test_revocation_invalidates_earlier_tokens_but_not_later_ones(api, team, app):
     platform = Platform(api, team)
     ada, bob = platform.token(sub="ada"), platform.token(sub="bob", iat=None)
     tokens = [ada, mint(api, app, ada), bob]
@@ -157,7 +157,7 @@ def test_a_revocation_ends_what_was_minted_until_now(api, team, app):
     assert reading(api, app, platform.token(sub="ada", iat=2)) == "OK"
 
 
-def test_replacing_a_key_ends_its_tokens_and_those_that_they_made(api, team, app):
+def test_replacing_an_issuer_key_invalidates_its_tokens_and_those_minted_from_them(api, team, app):
     old = Platform(api, team)
     tokens = [old.token(), mint(api, app, old.token())]
     assert {reading(api, app, token) for token in tokens} == {"OK"}
@@ -173,7 +173,7 @@ def test_an_issuer_needs_a_strong_public_key_and_a_name_of_its_own(api, team):
         assert outcome(Platform, api, team, name=name) == "ALREADY_EXISTS"
 
 
-def test_a_minted_token_opens_no_more_than_its_maker_may_at_that_moment(api, team, app):
+def test_minted_token_is_limited_to_its_minters_current_rights(api, team, app):
     maker = add_user(api, "read", f"{team}/")
     assert outcome(mint, api, app, maker.token, write=True) == "PERMISSION_DENIED"
     token = mint(api, app, maker.token, as_name="admin")
@@ -187,7 +187,7 @@ def test_a_minted_token_opens_no_more_than_its_maker_may_at_that_moment(api, tea
     assert reading(api, app, token) == "UNAUTHENTICATED"
 
 
-def test_a_minted_token_makes_none_that_exceeds_or_outlives_it(api, team, app, monkeypatch):
+def test_minted_token_cannot_mint_a_wider_or_longer_lived_token(api, team, app, monkeypatch):
     parent = mint(api, f"{team}/", ttl_s=600)
     assert outcome(mint, api, "/", parent) == "PERMISSION_DENIED"
     assert outcome(mint, api, app, parent, write=True) == "PERMISSION_DENIED"
@@ -206,7 +206,7 @@ def test_a_minted_token_does_not_open_a_later_repository_at_its_path(api, app):
     assert reading(api, app, token) == "NOT_FOUND"
 
 
-def test_a_token_of_another_cluster_or_of_a_former_key_opens_nothing(api, app, tmp_path):
+def test_token_of_another_cluster_or_of_a_rotated_key_is_refused(api, app, tmp_path):
     own = mint(api, "/")
     with serving_api(tmp_path / "data") as other:  # with the same file of users
         foreign = mint(other, "/")
@@ -229,7 +229,7 @@ def test_one_call_forks_and_answers_with_url_and_token(api, team, app, work):
 
 
 @pytest.mark.parametrize("changed", [{"maker_id": ""}, {"reach": []}])
-def test_the_signing_key_makes_no_token_without_a_maker_or_a_limit(api, app, changed):
+def test_token_signed_with_the_clusters_key_is_refused_without_minter_or_limits(api, app, changed):
     async def keys():
         return api.under_test.edge.replica.directory.rows(access.signing_key)
 

@@ -89,7 +89,7 @@ def test_a_removed_person_loses_access_when_the_token_expires(api, endpoint, pro
         caller(endpoint, tokens["id_token"])
 
 
-def test_each_change_keeps_the_escaped_label_of_its_time(
+def test_each_change_keeps_the_escaped_user_label_that_it_was_made_with(
     api, client, endpoint, provider, run, work
 ):
     path, odd = "team/names", '<i>Zoë")\n\x1b[2J\u202e' + "x" * 500

@@ -43,7 +43,9 @@ def test_a_waiting_watch_ends(api, core, pushed, path):
         list(events)
 
 
-def test_a_read_after_a_start_waits_for_the_archive(api, core, pushed, path, monkeypatch):
+def test_read_after_startup_waits_for_the_archive_check_and_is_refused_if_superseded(
+    api, core, pushed, path, monkeypatch
+):
     report(api, awaits_archive=True)
     status, conditions = core.status, iter([CoreCondition(awaits_archive=True)] * 2)
 

@@ -20,7 +20,9 @@ def status_with_password(api, path, password):
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_git_the_client_and_the_commands_take_it(api, team, tmp_path, monkeypatch, end):
+def test_git_client_and_cli_accept_a_token_with_a_trailing_newline(
+    api, team, tmp_path, monkeypatch, end
+):
     create(api, path := f"{team}/app")
     endpoint = api.under_test.edge.config.listen.grpc
     token = new_token() + end
@@ -40,7 +42,7 @@ def test_git_the_client_and_the_commands_take_it(api, team, tmp_path, monkeypatc
             assert client.repositories.exists(path)
 
 
-def test_a_user_may_have_registered_the_digest_of_the_whole_file(api, team):
+def test_token_registered_with_its_newline_works_with_and_without_it(api, team):
     create(api, path := f"{team}/app")
     content = new_token() + "\n"
     user = user_pb2.AddUserRequest(user=unique("ci"), role=access_pb2.ROLE_READ)

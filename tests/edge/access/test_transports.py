@@ -62,7 +62,7 @@ def ask_for_clone(connection, path, oid, token):
 @pytest.mark.parametrize(
     ("scope", "also"), [("team/app", []), ("team/", ["team/app2", "team/App", "team/app/sub"])]
 )
-def test_a_path_that_only_looks_alike_stays_closed(api, scope, also):
+def test_grant_does_not_cover_a_path_that_only_looks_similar(api, scope, also):
     def status(path, token):
         target = f"/{path}/info/refs?service=git-upload-pack"
         return request(api.under_test, "GET", target, headers=bearer(token)).status
@@ -73,7 +73,7 @@ def test_a_path_that_only_looks_alike_stays_closed(api, scope, also):
 
 
 @needs_openssh
-def test_a_path_that_only_looks_alike_stays_closed_over_ssh(api, work, tmp_path):
+def test_grant_does_not_cover_a_path_that_only_looks_similar_over_ssh(api, work, tmp_path):
     add_key(api, add_user(api, "read", "team/app"), tmp_path / "key")
     url, env = f"ssh://git@{api.under_test.edge.config.listen.ssh}", with_key(tmp_path / "key")
     for path in SAME + ALIKE:
@@ -87,7 +87,7 @@ def test_a_path_that_only_looks_alike_stays_closed_over_ssh(api, work, tmp_path)
 
 
 @needs_openssh
-def test_the_key_that_signs_decides_and_not_a_key_that_was_offered(api, tmp_path):
+def test_ssh_user_is_chosen_by_the_signing_key_not_by_an_offered_key(api, tmp_path):
     user = add_user(api)
     add_key(api, add_user(api, "admin"), tmp_path / "offered")
     add_key(api, user, tmp_path / "signs")
@@ -109,7 +109,7 @@ def test_go_get_finds_only_a_readable_repository(api):
     assert b"/team/app.git" in page("team2/")
 
 
-def test_a_revocation_cuts_a_clone_off(api, team, work, monkeypatch):
+def test_token_revocation_aborts_a_running_clone(api, team, work, monkeypatch):
     oid = work.commit("first", {"large": hashlib.shake_256(b"x").digest(2**21)})
     work.git("push", api.under_test.url(team), "main")
     user = add_user(api, "read", team)
@@ -134,7 +134,9 @@ def test_a_revocation_cuts_a_clone_off(api, team, work, monkeypatch):
         assert (refusal.status, refusal.read()[:13]) == (401, b"unknown token")
 
 
-def test_a_shared_build_outlives_the_token_of_its_first_caller(api, team, work, monkeypatch):
+def test_shared_pack_build_continues_when_its_first_callers_token_is_revoked(
+    api, team, work, monkeypatch
+):
     oid = work.commit("first")
     work.git("push", api.under_test.url(team), "main")
     users, edge = [add_user(api, "read", team) for _ in range(2)], api.under_test.edge
@@ -163,7 +165,9 @@ def test_a_shared_build_outlives_the_token_of_its_first_caller(api, team, work, 
 
 
 @pytest.mark.parametrize("end", ["finishes", "revoked", "too late"])
-def test_transfers_outlast_their_token_for_a_while(api, team, work, monkeypatch, end):
+def test_running_transfers_get_a_grace_period_after_token_expiry_but_not_revocation(
+    api, team, work, monkeypatch, end
+):
     node, oid = api.under_test, work.commit("first")
     work.git("push", node.url(team), "main")
     user = add_user(api, "write", team)

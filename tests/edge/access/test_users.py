@@ -40,7 +40,7 @@ def later(api, monkeypatch, seconds):
     monkeypatch.setattr(api.under_test.edge.base.clock, "now_ms", lambda: clock() + seconds * 1000)
 
 
-def test_a_revoked_token_opens_nothing_and_the_others_stay(api):
+def test_revoked_token_is_refused_and_the_users_other_tokens_still_work(api):
     first = add_user(api, "read")
     second = call(api, "CreateToken", first.token, user=first.user)
     assert reading(api, "app", first.token) == "OK"
@@ -49,7 +49,7 @@ def test_a_revoked_token_opens_nothing_and_the_others_stay(api):
     assert [t.id for t in call(api, "GetUser", second.token, user=first.user).tokens] == [second.id]
 
 
-def test_a_disabled_user_comes_back_and_a_removed_user_leaves_nothing_to_the_name(api):
+def test_disabled_user_can_be_enabled_and_a_removed_users_namesake_inherits_nothing(api):
     user = add_user(api, "read")
     call(api, "SetGroupMember", group="devs", user=user.user)
     call(api, "DisableUser", user=user.user)
@@ -71,7 +71,7 @@ def test_no_token_reaches_the_log_or_the_state(api):
     assert subprocess.run(search, input=secret, check=False).returncode == 1
 
 
-def test_a_repeat_never_answers_with_a_token_that_does_not_work(api):
+def test_retry_never_returns_a_token_that_does_not_work(api):
     same = {"user": unique("user"), "request_id": str(new_request_uuid())}
     made = call(api, "AddUser", **same)
     refused = api.refused(api.users.AddUser, user_pb2.AddUserRequest(**same))
@@ -82,7 +82,7 @@ def test_a_repeat_never_answers_with_a_token_that_does_not_work(api):
     assert len(call(api, "GetUser", own, user=made.user).tokens) == 2
 
 
-def test_a_token_ends_and_cannot_make_a_token_that_outlives_it(api, monkeypatch):
+def test_token_expires_and_cannot_create_a_longer_lived_token(api, monkeypatch):
     first = call(api, "AddUser", user=unique("user"), role="ROLE_READ", token={"ttl_s": 600})
     endless = {"user": first.user, "token": {"never_expires": True}}
     own, given = (call(api, "CreateToken", by, **endless) for by in (first.token, TOKEN))
@@ -102,7 +102,7 @@ def test_users_manage_only_their_own_credentials_up_to_the_limit(api):
 
 
 @needs_openssh
-def test_a_key_pushes_until_it_is_removed(api, team, work, tmp_path):
+def test_ssh_key_can_push_until_it_is_removed(api, team, work, tmp_path):
     user, key = add_user(api, "write", f"{team}/").user, tmp_path / "key"
     line = make_key(key)
     call(api, "AddKey", user=user, public_key=f"\ufeff{line}\r\n")
@@ -119,7 +119,7 @@ def test_a_key_pushes_until_it_is_removed(api, team, work, tmp_path):
     assert "Permission denied" in refused.stderr
 
 
-def test_without_a_majority_a_node_goes_by_what_it_knew_for_a_while(api, monkeypatch):
+def test_node_without_a_majority_accepts_known_tokens_for_a_limited_time(api, monkeypatch):
     user, directory = add_user(api, "read"), api.under_test.edge.replica.directory
 
     def outcomes():
@@ -151,7 +151,7 @@ def test_a_token_that_equals_a_login_name_does_not_capture_other_users(api):
         caller("git:a-token-of-a-forge")
 
 
-def test_a_token_revoked_during_a_cut_makes_no_token_when_the_cut_ends(api, monkeypatch):
+def test_token_revoked_during_a_partition_cannot_create_a_token_afterwards(api, monkeypatch):
     user, core, edge = add_user(api), api.under_test.core, api.under_test.edge
     removal = {"user": user.user, "kind": "token", "id": bytes.fromhex(user.id)}
     missed = Origin.of_node("admin").command()

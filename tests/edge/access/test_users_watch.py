@@ -43,7 +43,7 @@ def file(api, team):
     return file
 
 
-def test_a_change_is_taken_once_the_file_stands_still(api, team, file):
+def test_users_file_change_is_applied_once_the_file_stops_changing(api, team, file):
     file.write("", checks=1)
     assert reading(api, team, OTHER) == "OK"
     file.check(1)
@@ -61,7 +61,7 @@ def test_a_change_is_taken_once_the_file_stands_still(api, team, file):
     ],
     ids=["no TOML", "nested", "empty", "public", "gone"],
 )
-def test_an_unusable_file_leaves_the_former_users(api, team, file, spoil, caplog):
+def test_unusable_users_file_keeps_the_previous_users(api, team, file, spoil, caplog):
     spoil(file.path)
     file.check(4)
     assert (file.unusable(), reading(api, team, OTHER)) == (1, "OK")
@@ -71,7 +71,7 @@ def test_an_unusable_file_leaves_the_former_users(api, team, file, spoil, caplog
     assert file.unusable() == 0
 
 
-def test_files_are_compared_by_what_they_mean():
+def test_users_file_digest_ignores_order_and_notation_but_not_content():
     users = FileUsers({"a": TOKEN, "b": OTHER})
     assert FileUsers({"b": TokenDigest.of(OTHER), "a": TOKEN}).digest == users.digest
     others = [
@@ -83,7 +83,9 @@ def test_files_are_compared_by_what_they_mean():
 
 
 @pytest.mark.parametrize("name", ["DisableUser", "RemoveUser"])
-def test_a_user_of_the_file_cannot_be_shut_out(api, team, file, name, monkeypatch):
+def test_user_in_the_users_file_cannot_be_disabled_or_removed_by_the_api(
+    api, team, file, name, monkeypatch
+):
     monkeypatch.setattr(node_reports, "_EDIT_KNOWN_S", 0)
     user, method = add_user(api, "read"), getattr(api.users, name)
     kind = getattr(user_pb2, f"{name}Request")

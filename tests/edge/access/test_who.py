@@ -39,7 +39,7 @@ def said(change):
     return "\n".join(change.warnings)
 
 
-def test_a_folders_admin_sees_every_way_in_and_no_other_path(
+def test_access_who_shows_a_folder_admin_all_access_to_that_folder_only(
     api, client, endpoint, team, app, tmp_path
 ):
     lead, folder = add_user(api, "admin", f"{team}/"), f"{team}/"
@@ -85,7 +85,7 @@ def test_a_folders_admin_sees_every_way_in_and_no_other_path(
     assert "nobody can push" in said(client.rules.set(app, "main", pushers=lead.user))
 
 
-def test_a_suspended_callback_is_no_way_in(api, client, endpoint, team, app):
+def test_access_who_omits_a_callback_whose_owner_was_removed(api, client, endpoint, team, app):
     owner = add_user(api, "admin")
     url = f"http://{api.under_test.address}/hook"
     with quorepo.Client(endpoint, token=owner.token) as own:
@@ -108,7 +108,7 @@ REMOVALS = {
 
 
 @pytest.mark.parametrize("how", REMOVALS)
-def test_a_removal_names_what_has_no_owner(api, client, team, app, how):
+def test_removal_warns_of_orphaned_rules_locks_and_repositories(api, client, team, app, how):
     user, group = add_user(api), f"@{team}"
     client.users.add_to_group(group, user.user)
     grant(api, group, "admin", app)
@@ -143,7 +143,7 @@ def test_warnings_name_no_path_that_the_caller_cannot_see(api, client, endpoint,
     assert "secret" in said(client.users.remove(user.user))
 
 
-def test_a_lower_grant_names_higher_roles_and_an_incomplete_check(
+def test_lowering_a_grant_warns_of_remaining_higher_roles_and_a_timed_out_check(
     api, endpoint, team, app, tmp_path, monkeypatch
 ):
     name = add_user(api, "write", f"{team}/").user

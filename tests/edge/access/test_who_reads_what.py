@@ -153,7 +153,7 @@ def post(site, path, token, version, body):
 
 @pytest.mark.parametrize("caller", CALLERS)
 @pytest.mark.parametrize("version", [0, 2])
-def test_git_over_http(site, caller, version):
+def test_http_fetch_serves_exactly_the_objects_that_the_caller_may_read(site, caller, version):
     path, expected, _ = CALLERS[caller]
     token, refusals = site.tokens[caller], set()
 
@@ -172,7 +172,7 @@ def test_git_over_http(site, caller, version):
 
 
 @pytest.mark.parametrize("caller", CALLERS)
-def test_object_info(site, caller):
+def test_object_info_describes_exactly_the_objects_that_the_caller_may_read(site, caller):
     path, expected, _ = CALLERS[caller]
     oids = (f"oid {oid}" for objects in site.objects.values() for oid in objects.values())
     answer = post(site, path, site.tokens[caller], 2, v2_request("object-info", "type", *oids))
@@ -192,7 +192,7 @@ def test_a_refusal_of_two_wants_does_not_tell_which_one_exists(site):
         assert f"not our ref {min(withheld, missing)}".encode() in answer.body
 
 
-def test_an_anonymous_caller_who_was_sent_progress_gets_the_refusal_itself(site, monkeypatch):
+def test_anonymous_fetch_gets_an_in_band_refusal_once_progress_was_sent(site, monkeypatch):
     async def refresh(_sources, _path, need, notify=None, *_names):
         if need == "missing":  # as a mirror asks its source
             notify("asking the source\n")
@@ -212,7 +212,7 @@ def test_an_anonymous_caller_who_was_sent_progress_gets_the_refusal_itself(site,
 @needs_openssh
 @pytest.mark.parametrize("caller", ["writer", "earlier reader", "later reader", "writer of a fork"])
 @pytest.mark.parametrize(("version", "kind"), [(0, "commit"), (2, "blob")])
-def test_git_over_ssh(site, caller, version, kind):
+def test_ssh_fetch_serves_exactly_the_objects_that_the_caller_may_read(site, caller, version, kind):
     path, expected, _ = CALLERS[caller]
     host, port = site.server.edge.config.listen.ssh.split(":")
     ssh = ssh_command(site.keys[caller], f"SetEnv=GIT_PROTOCOL=version={version}")
@@ -228,7 +228,7 @@ def test_git_over_ssh(site, caller, version, kind):
 
 
 @pytest.mark.parametrize("caller", [name for name in CALLERS if name != "anonymous"])
-def test_api(site, caller):
+def test_api_serves_exactly_the_objects_that_the_caller_may_read(site, caller):
     path, expected, others = CALLERS[caller]
     endpoint = str(site.server.edge.config.listen.grpc)
 
@@ -252,7 +252,7 @@ def test_api(site, caller):
 
 
 @pytest.mark.parametrize("caller", CALLERS)
-def test_lfs_files_follow_their_pointers_as_in_the_api(site, caller):
+def test_lfs_file_is_served_only_if_the_caller_may_read_its_pointer(site, caller):
     path, expected, others = CALLERS[caller]
     lfs = Lfs(site.server.address, path, site.tokens[caller])
 
@@ -263,7 +263,7 @@ def test_lfs_files_follow_their_pointers_as_in_the_api(site, caller):
 
 
 @pytest.mark.parametrize("caller", CALLERS)
-def test_pages(site, caller):
+def test_web_pages_serve_exactly_the_commits_that_the_caller_may_read(site, caller):
     path, expected, others = CALLERS[caller]
     browser = Browser(site.server.address)
     if token := site.tokens[caller]:

@@ -52,7 +52,7 @@ def next_millisecond():
     return datetime.now(UTC)
 
 
-def test_git_leaves_changes_reads_and_refusals_but_no_secret(api, team, work, caplog):
+def test_audit_records_git_changes_reads_and_refusals_but_no_token(api, team, work, caplog):
     caplog.set_level(logging.ERROR)
     path, url = f"{team}/app", api.under_test.url
     writer, reader, outsider = add_user(api, "write"), add_user(api, "read"), add_user(api)
@@ -105,7 +105,7 @@ def test_refusals_of_a_rule_and_of_a_callback_name_the_ref_and_say_why(api, team
     assert SECRET not in str(audit(api, team))
 
 
-def test_ssh_is_recorded_and_a_node_that_stops_writes_the_rest(tmp_path, work):
+def test_ssh_requests_are_recorded_and_flushed_when_the_node_stops(tmp_path, work):
     work.commit("first")
     with running_ssh(tmp_path) as ssh:
         work.git("push", ssh.url("app"), "main", environment=with_key(ssh.keys["write"]))
@@ -142,7 +142,7 @@ def test_a_watch_is_shown_while_it_runs_and_when_its_grant_ends(api, team):
     eventually(lambda: audit(api, team, user=user.user, kinds=["refusal"]))
 
 
-def test_admins_see_a_repository_only_for_its_time_below_their_path(api, team):
+def test_folder_admin_sees_only_records_from_while_the_repository_was_in_the_folder(api, team):
     old, new, last = (f"{team}{end}/app" for end in ("", "2", "3"))
     admins = {path: add_user(api, "admin", path[:-3]).token for path in (old, new, last)}
     with connect(api) as client:
@@ -216,7 +216,9 @@ def test_hidden_refs_stay_hidden_in_changes_and_in_refused_parts_of_a_batch(api,
     assert "secret" not in str(audit(api, team, add_user(api, "admin", team).token))
 
 
-def test_user_since_and_pages_select_exactly(api, team, monkeypatch):
+def test_user_and_since_filters_select_exactly_the_matching_records_across_pages(
+    api, team, monkeypatch
+):
     path, user = f"{team}/", add_user(api, "write")
     agent = mint(api, path, user.token, write=True, as_name="agent")
     create(api, f"{path}early", user.token)
@@ -321,7 +323,7 @@ def test_a_refused_token_is_named_in_the_audit_and_not_to_the_client(api, team, 
     assert record.user == ("" if end == "user removed" else user.user)
 
 
-def test_no_id_helps_to_guess_a_token(api, team):
+def test_audit_token_ids_reveal_nothing_about_a_secret_token(api, team):
     owner = add_user(api, "admin", f"{team}/")
     create(api, f"{team}/app")
     git_request(api, "a-password", f"/{team}/app/info/refs?service=git-upload-pack")
@@ -334,7 +336,7 @@ def test_no_id_helps_to_guess_a_token(api, team):
     assert owner.token not in str(raised.value)
 
 
-def test_equal_grants_and_sign_outs_are_shown_without_a_row_of_the_history(api, team):
+def test_no_op_grants_and_sign_outs_are_recorded_as_reads(api, team):
     path = f"{team}/app"
     create(api, path)
     boss = add_user(api, "admin", f"{team}/")

@@ -39,7 +39,7 @@ def test_the_commands_never_show_the_secret(edge, hook, push, team, app, tmp_pat
     assert SECRET not in str([shown, [vars(record) for record in caplog.records]])
 
 
-def test_a_rule_names_the_users_of_a_callback(hook, admin, team, push):
+def test_rule_can_name_callback_authenticated_users_as_pushers(hook, admin, team, push):
     hook.set(authenticates=True)
     login = {"operations": ["write"]}
     hook.answer = lambda asked: YES | (login | {"user": asked["token"]} if "login" in asked else {})

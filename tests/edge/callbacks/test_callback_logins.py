@@ -44,7 +44,7 @@ def status(api, app):
     return status
 
 
-def test_a_guest_has_what_the_callback_gives_and_is_no_user_of_ours(
+def test_callback_user_gets_only_the_callbacks_rights_not_a_local_namesakes(
     api, forge, client_of, push, team, app
 ):
     namesake = add_user(api, "admin").user
@@ -63,7 +63,7 @@ def test_a_guest_has_what_the_callback_gives_and_is_no_user_of_ours(
             guest.users.add("mallory")
 
 
-def test_a_guest_calls_over_http_with_a_small_first_message(api, forge, app):
+def test_callback_user_can_call_over_http_only_with_a_small_first_message(api, forge, app):
     def post(name, body):
         headers = {"Authorization": "Bearer w", "Quorepo-Bytes": "text"}
         url = f"http://{api.under_test.address}/quorepo.v1.{name}"
@@ -93,7 +93,7 @@ def test_a_token_goes_only_to_a_callback_that_may_see_it(api, forge, status, tea
     assert not forge.asked
 
 
-def test_answers_are_remembered_within_bounds(forge, status, monkeypatch):
+def test_callback_login_cache_is_bounded_in_size_and_time(forge, status, monkeypatch):
     forge.answer = lambda asked: READER if asked["token"] == "good" else NO
     assert [status(token) for token in ("good", "bad") * 2] == [200, 401] * 2
     assert len(forge.asked) == 2
@@ -105,7 +105,9 @@ def test_answers_are_remembered_within_bounds(forge, status, monkeypatch):
 
 
 @pytest.mark.parametrize("cause", ["no majority", "no answer"])
-def test_a_running_guest_stops_when_nobody_can_confirm_it(api, forge, app, monkeypatch, cause):
+def test_callback_login_fails_revalidation_when_it_cannot_be_confirmed(
+    api, forge, app, monkeypatch, cause
+):
     logins = api.under_test.edge.access.logins
 
     async def check_again():
@@ -124,7 +126,7 @@ def test_a_running_guest_stops_when_nobody_can_confirm_it(api, forge, app, monke
     api.under_test.do(check_again())
 
 
-def test_a_lie_or_a_failure_lets_nobody_in(api, forge, status, team, app):
+def test_invalid_or_failed_callback_response_authenticates_nobody(api, forge, status, team, app):
     forge.set(authenticates=True, fail_open=True)
     answers = [
         {**READER, "repositories": ["/"]},
@@ -148,14 +150,14 @@ def test_a_lie_or_a_failure_lets_nobody_in(api, forge, status, team, app):
     assert reading(api, app, "0") == "UNAVAILABLE"
 
 
-def test_a_guest_changes_only_the_refs_that_the_callback_names(forge, push):
+def test_callback_user_can_change_only_the_refs_that_the_callback_names(forge, push):
     forge.answer = lambda asked: {**WRITER, "refs": [{"pattern": "refs/heads/ann/*"}]}
     push("main:ann/idea", token="w")
     assert "remote rejected" in push("main:next", token="w", check=False).stderr
 
 
 @pytest.mark.parametrize("how", ["no", "switched off"])
-def test_a_long_request_ends_with_the_yes(forge, client_of, app, how):
+def test_watch_ends_when_the_callback_stops_approving_the_login(forge, client_of, app, how):
     forge.set(authenticates=True, remember_s=0.1)
     with client_of("w") as guest:
         events = guest.events.watch(app, from_beginning=True)
@@ -169,7 +171,7 @@ def test_a_long_request_ends_with_the_yes(forge, client_of, app, how):
 
 
 @needs_openssh
-def test_a_key_opens_only_the_callbacks_path_and_never_revives_a_user(
+def test_ssh_key_login_covers_only_the_callbacks_path_and_no_disabled_user(
     api, edge, forge, admin, work, app, tmp_path
 ):
     line, elsewhere = make_key(tmp_path / "key"), unique("elsewhere")
@@ -189,7 +191,9 @@ def test_a_key_opens_only_the_callbacks_path_and_never_revives_a_user(
 
 
 @needs_openssh
-def test_a_guest_reads_what_is_public(api, edge, forge, admin, status, work, app, tmp_path):
+def test_callback_user_can_read_public_repositories(
+    api, edge, forge, admin, status, work, app, tmp_path
+):
     make_key(tmp_path / "key")
     admin.repositories.create(elsewhere := unique("elsewhere"))
     forge.answer = lambda asked: NO if asked["token"] == "bad" else {**READER, "operations": []}
@@ -225,7 +229,9 @@ def example(admin, team, tmp_path):
 
 
 @needs_openssh
-def test_the_example_forge(api, edge, example, admin, status, work, team, tmp_path):
+def test_example_forge_authenticates_users_and_checks_their_pushes(
+    api, edge, example, admin, status, work, team, tmp_path
+):
     path = f"{team}ann/app"
     ann, bob = (api.under_test.url(path, token) for token in ("ann", "bob"))
     assert f"remote: See https://forge.example/{path}" in work.git("push", ann, "main").stderr

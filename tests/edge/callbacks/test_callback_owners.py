@@ -53,7 +53,7 @@ def store(api, scope, record):
 
 
 @pytest.mark.parametrize("end", ["remove", "disable", "revoke", "grant"])
-def test_a_callback_stops_with_its_owner_and_keeps_refusing(
+def test_callback_stops_and_pushes_are_refused_when_its_owner_loses_admin_rights(
     admin, tenant, lead, forge, team, app, push, cli, end
 ):
     tenant.callbacks.set(team, forge.url, secret=SECRET, timeout_s=60, renames=True)
@@ -78,7 +78,7 @@ def test_a_callback_stops_with_its_owner_and_keeps_refusing(
     assert [(each.owner, each.problem) for each in admin.callbacks.list(team)] == [("admin", "")]
 
 
-def test_a_groups_demotion_names_what_stops_and_health_counts_it(
+def test_demoting_a_group_warns_of_stopped_callbacks_and_health_counts_them(
     api, edge, admin, tenant, lead, team
 ):
     def count():
@@ -104,7 +104,7 @@ def test_a_groups_demotion_names_what_stops_and_health_counts_it(
     assert count() == before
 
 
-def test_with_fail_open_pushes_go_on_without_it(admin, tenant, lead, forge, app, push):
+def test_pushes_continue_if_a_stopped_callback_is_fail_open(admin, tenant, lead, forge, app, push):
     push("main", token=lead.token)
     tenant.callbacks.set(app, forge.url, secret=SECRET, fail_open=True)
     *_, warning = admin.users.remove(lead.user).warnings
@@ -127,7 +127,7 @@ def test_a_callback_that_authenticates_needs_an_admin_of_everything(
     admin.callbacks.remove(team)
 
 
-def test_a_callback_outlasts_a_token_but_not_the_last_one(
+def test_callback_stops_only_when_its_owners_last_token_expires(
     api, edge, admin, tenant, lead, team, monkeypatch
 ):
     tenant.callbacks.set(team, NOWHERE, secret=SECRET)
@@ -138,7 +138,9 @@ def test_a_callback_outlasts_a_token_but_not_the_last_one(
     assert "has expired" in next(iter(admin.callbacks.list(team))).problem
 
 
-def test_a_callback_of_an_older_release_goes_on_and_is_shown_so(api, admin, forge, team, push, cli):
+def test_callback_from_an_older_release_keeps_working_and_is_listed_as_ownerless(
+    api, admin, forge, team, push, cli
+):
     callback = callback_pb2.Callback(url=forge.url, timeout_s=60)
     stored = callback_pb2.SetCallbackRequest(callback=callback, secret=SECRET)
     store(api, team, stored.SerializeToString())
@@ -149,7 +151,7 @@ def test_a_callback_of_an_older_release_goes_on_and_is_shown_so(api, admin, forg
     assert json.loads(cli("access", "callback", "list", team, "-ojson").stdout)[0]["owner"] is None
 
 
-def test_a_restore_does_not_bring_back_a_url_that_was_given_up(
+def test_restore_does_not_reactivate_a_removed_or_replaced_callback_url(
     api, edge, admin, tenant, forge, team, push
 ):
     def record():
@@ -173,7 +175,7 @@ def test_a_restore_does_not_bring_back_a_url_that_was_given_up(
     assert [each.owner for each in admin.callbacks.list(team)] == ["admin"]
 
 
-def test_user_show_lists_all_that_a_thief_may_have_left(
+def test_user_show_lists_the_users_callbacks_webhooks_and_mirrors(
     api, admin, tenant, lead, team, app, push, cli
 ):
     def shown():
@@ -203,7 +205,7 @@ def test_user_show_lists_all_that_a_thief_may_have_left(
     assert "quorepo user show" in cli("user", "enable", lead.user).stderr
 
 
-def test_a_ban_stops_what_tenants_own_and_spares_the_platform(
+def test_ban_stops_tenants_callbacks_webhooks_and_mirrors_but_not_a_root_admins(
     admin, tenant, forge, team, app, push, cli
 ):
     def set_up(client, path):
@@ -241,7 +243,9 @@ def test_a_ban_stops_what_tenants_own_and_spares_the_platform(
     assert len(forge.asked) == 1
 
 
-def test_a_ban_holds_against_a_callback_above_it(admin, tenant, forge, team, app, api, work):
+def test_no_callbacks_rule_on_a_subfolder_stops_the_parent_folders_callback_there(
+    admin, tenant, forge, team, app, api, work
+):
     tenant.callbacks.set(team, forge.url, secret=SECRET, timeout_s=60)
     [warning] = admin.rules.set(f"{team}secret/", "*", no_callbacks=True).warnings
     assert f"the callback of {team!r} ({forge.url}) stops for '{team}secret/'" in warning

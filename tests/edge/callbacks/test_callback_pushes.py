@@ -26,7 +26,7 @@ MAIN = "refs/heads/main"
 ANN = Signature("Ann", "ann@example.org")
 
 
-def test_a_callback_is_told_the_push_and_its_text_reaches_the_terminal(
+def test_callback_receives_the_push_and_its_message_reaches_the_terminal(
     hook, admin, work, push, team, app
 ):
     hook.answer = lambda asked: {"allow": True, "message": "well done"}
@@ -61,7 +61,7 @@ def test_a_push_that_waits_for_a_callback_says_so(api, hook, work, app):
 
 
 @pytest.mark.parametrize("late", ["sha1", "sha256"])
-def test_a_first_push_that_is_overtaken_in_another_format_is_refused(
+def test_first_push_is_refused_if_a_concurrent_push_set_another_object_format(
     api, hook, admin, app, tmp_path, late
 ):
     trees = {name: WorkTree(tmp_path / name, object_format=name) for name in ("sha1", "sha256")}
@@ -85,7 +85,9 @@ def test_a_first_push_that_is_overtaken_in_another_format_is_refused(
 
 @pytest.mark.parametrize("size", [10, 500_000], ids=["inline", "file"])
 @pytest.mark.parametrize("creates", [True, False])
-def test_only_the_token_shows_the_push(api, edge, hook, admin, work, push, app, size, creates):
+def test_pending_push_is_readable_only_with_the_callbacks_token(
+    api, edge, hook, admin, work, push, app, size, creates
+):
     if not creates:
         push("main", "main:gone")
     old, content = work.head(), random.Random(size).randbytes(size)
@@ -123,7 +125,9 @@ def test_only_the_token_shows_the_push(api, edge, hook, admin, work, push, app, 
     eventually(lambda: not list(folder.glob("preview-*")))
 
 
-def test_the_token_opens_nothing_else(api, hook, admin, client_of, push, team, app):
+def test_callbacks_preview_token_can_only_read_the_pushed_repository(
+    api, hook, admin, client_of, push, team, app
+):
     push("main")
     admin.repositories.create(f"{team}other")
 
@@ -144,7 +148,9 @@ def test_the_token_opens_nothing_else(api, hook, admin, client_of, push, team, a
     push("main:next")
 
 
-def test_every_way_to_change_a_ref_asks(api, hook, admin, work, push, team, app, tmp_path):
+def test_every_way_to_change_a_ref_consults_the_callback(
+    api, hook, admin, work, push, team, app, tmp_path
+):
     push("main")
     oid = work.commit("second")
     push("main:next")
@@ -177,7 +183,9 @@ def test_every_way_to_change_a_ref_asks(api, hook, admin, work, push, team, app,
     assert hook.asked[-1]["refs"] == [head]
 
 
-def test_a_fork_and_a_commit_of_the_api_can_be_read_too(hook, admin, client_of, push, team, app):
+def test_callback_can_read_a_pending_fork_and_a_pending_api_commit(
+    hook, admin, client_of, push, team, app
+):
     push("main")
     seen = []
 
@@ -205,7 +213,9 @@ def test_a_callback_checks_the_ref_that_a_merge_goes_to(hook, admin, push, app):
     assert [update["name"] for update in hook.asked[-1]["refs"]] == [ref]
 
 
-def test_a_callback_below_does_not_overrule_a_callback_above(hook, admin, push, app):
+def test_push_needs_approval_from_both_the_folder_and_the_repository_callback(
+    hook, admin, push, app
+):
     push("main")
     with serving_hook() as own:
         admin.callbacks.set(app, own.url, secret=SECRET, timeout_s=60)
@@ -214,7 +224,9 @@ def test_a_callback_below_does_not_overrule_a_callback_above(hook, admin, push, 
             assert (push("main:next", check=False).returncode == 0) == (above == below)
 
 
-def test_a_yes_counts_only_for_the_old_value_that_was_told(hook, admin, work, push, app):
+def test_callback_approval_holds_only_for_the_old_ref_value_that_it_was_sent(
+    hook, admin, work, push, app
+):
     first, second, third = work.head(), work.commit("second"), work.commit("third")
     push(f"{first}:{MAIN}", "main:all")
 
@@ -230,7 +242,9 @@ def test_a_yes_counts_only_for_the_old_value_that_was_told(hook, admin, work, pu
     assert admin.commits.get(app).oid == second
 
 
-def test_a_yes_does_not_outlast_the_grant(api, hook, admin, push, team, app):
+def test_approved_push_fails_if_the_grant_is_revoked_during_the_callback(
+    api, hook, admin, push, team, app
+):
     push("main")
     user = add_user(api, "write", team)
     hook.answer = lambda asked: revoke(api, user.user, team) or YES
@@ -238,7 +252,7 @@ def test_a_yes_does_not_outlast_the_grant(api, hook, admin, push, team, app):
     assert not admin.refs.exists(app, "refs/heads/next")
 
 
-def test_a_callback_that_any_admin_could_set_learns_no_hidden_ref(hook, admin, work, push, app):
+def test_hidden_refs_are_not_sent_to_a_callback(hook, admin, work, push, app):
     push("main")
     names = ("refs/keep/1", "refs/heads/next")
     admin.refs.update(app, [RefUpdate(name, work.head(), expected_oid=None) for name in names])
@@ -304,13 +318,15 @@ def test_a_full_queue_does_not_fail_open(edge, hook, push, monkeypatch):
 
 
 @pytest.mark.parametrize("key", ["allow_private", "allow_http"])
-def test_the_asking_node_checks_the_address(edge, hook, push, monkeypatch, key):
+def test_node_refuses_to_call_a_callback_address_that_its_config_forbids(
+    edge, hook, push, monkeypatch, key
+):
     monkeypatch.setitem(edge.config.callbacks.__dict__, key, False)
     assert f"callbacks.{key}" in push("main", check=False).stderr
     assert not hook.asked
 
 
-def test_a_name_is_resolved_once_and_must_be_in_the_certificate(
+def test_callback_host_is_resolved_once_and_must_match_the_certificate(
     edge, admin, push, team, monkeypatch, tmp_path
 ):
     issued = issue_listener_certificate(authority(), ["localhost"], now(), timedelta(days=1))
@@ -408,7 +424,7 @@ def test_a_callback_that_is_set_while_head_is_checked_is_asked_too(admin, team, 
     assert admin.repositories.get(app).head == b"refs/heads/main"
 
 
-def test_attributes_hide_nothing_from_a_callback(hook, work, push, app):
+def test_gitattributes_hide_no_content_from_a_callback(hook, work, push, app):
     work.commit("second", {".gitattributes": "secret export-ignore binary\n", "secret": "needle\n"})
     seen = []
 

@@ -51,7 +51,7 @@ def test_a_callback_is_asked_about_the_chosen_refs_only(
     assert seen == ["refs/heads/topic"] * 2
 
 
-def test_a_previews_token_is_not_renewed_after_the_answer():
+def test_preview_token_cannot_be_renewed_after_the_callback_has_answered():
     reader = PreviewReader(Mock(repository_id="preview"), "callback")
     (limit,) = asyncio.run(reader.renewed("another/path")).limits
     assert limit.repository_ids == {"preview"}

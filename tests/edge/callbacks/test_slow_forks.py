@@ -69,7 +69,9 @@ def test_a_retry_of_a_finished_fork_asks_no_callback(api, admin, hook, attempt, 
     assert len(hook.asked) == 1
 
 
-def test_beyond_a_limit_a_fork_ends_with_its_client(api, admin, edge, hook, attempt, team):
+def test_fork_beyond_the_users_task_limit_is_cancelled_when_its_client_leaves(
+    api, admin, edge, hook, attempt, team
+):
     with pytest.MonkeyPatch.context() as patch:
         real = Shares.take
         patch.setattr(

@@ -33,7 +33,7 @@ def told(hook, push):
     return told
 
 
-def test_branches_and_tags(told, work):
+def test_callback_sees_forced_flags_and_new_commits_for_branches_and_tags(told, work):
     assert told("main") == ({"main": False}, ["first"])
     work.commit("a")
     work.commit("b", {"large": random.Random(1).randbytes(300_000)})

@@ -31,11 +31,11 @@ def run(endpoint, tmp_path):
     ["GetRef", "getref", "get-ref", "RefService/GetRef", "RefService.GetRef", "ref/get_ref",
      "/quorepo.v1.RefService/GetRef", "quorepo.v1.RefService.GetRef"],
 )  # fmt: skip
-def test_a_method_has_many_spellings(name):
+def test_method_is_found_under_each_accepted_spelling(name):
     assert find_method(name, METHODS).name == "RefService/GetRef"
 
 
-def test_a_name_is_never_guessed(run):
+def test_misspelled_or_ambiguous_method_name_is_refused(run):
     for name in ("GetReff", "BlobService/GetRef"):
         result = run("api", name)
         assert result.exit_code == 2
@@ -105,7 +105,7 @@ def test_a_name_that_is_not_utf8_survives_a_pipe(run, client, endpoint, pushed):
     assert {ref.name for ref in client.refs.list(pushed, "refs/odd/")} == set(names[1:])
 
 
-def test_a_reader_that_leaves_does_not_turn_a_change_into_a_failure(endpoint, client, path):
+def test_closed_stdout_pipe_does_not_turn_a_successful_write_into_a_failure(endpoint, client, path):
     reading, writing = os.pipe()
     os.close(reading)
     with open(writing, "wb") as pipe:
@@ -130,7 +130,9 @@ def test_a_reader_that_leaves_does_not_turn_a_change_into_a_failure(endpoint, cl
         (("SetHead", '{"request_id": "2"}', "--request-id", "1" * 32), 2, "different request_id"),
     ],
 )
-def test_a_failure_has_the_exit_code_and_the_conclusion(run, arguments, code, words):
+def test_failure_sets_the_exit_code_and_says_whether_anything_was_tried(
+    run, arguments, code, words
+):
     result = run("api", *arguments)
     assert (result.exit_code, result.stdout) == (code, "")
     assert words in result.stderr
@@ -138,7 +140,7 @@ def test_a_failure_has_the_exit_code_and_the_conclusion(run, arguments, code, wo
     assert "nothing was changed" not in result.stderr  # only a read was sent
 
 
-def test_an_unknown_outcome_names_the_id_to_repeat_with(tmp_path):
+def test_unknown_outcome_prints_the_request_id_for_a_retry(tmp_path):
     with serving() as stub:
         stub.serves(True)
         admit = stub._admit

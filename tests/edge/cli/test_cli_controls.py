@@ -32,7 +32,7 @@ def commands_in(text: str) -> list[str]:
     return [character for character in text if not character.isprintable() and character != "\n"]
 
 
-def test_the_subject_of_a_commit_cannot_command_the_terminal(
+def test_control_characters_in_a_commit_subject_are_escaped(
     api: Api, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     work.commit(HOSTILE, {"a\x9b2J.txt": "a\n"})
@@ -47,7 +47,7 @@ def test_the_subject_of_a_commit_cannot_command_the_terminal(
     assert commands_in(as_json) == []
 
 
-def test_all_that_is_printed_for_people_goes_the_same_way(
+def test_all_human_readable_output_escapes_control_characters(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     print_table(HOSTILE, ("name",), [[HOSTILE]])
@@ -60,14 +60,14 @@ def test_all_that_is_printed_for_people_goes_the_same_way(
     assert commands_in(out + err) == []
 
 
-def test_a_value_cannot_pass_for_another_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_line_break_in_a_value_is_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     emit_one({"name": "a\nowner  root", "owner": "b"}, "table")
     assert capsys.readouterr().out == "name   a\\u000aowner  root\nowner  b\n"
     print_table("", ("name",), [["a\u2028b"], ["c"]])
     assert "\n a\\u2028b\n c\n" in capsys.readouterr().out
 
 
-def test_an_error_of_a_node_cannot_command_the_terminal(tmp_path: Path) -> None:
+def test_control_characters_in_a_server_error_are_escaped(tmp_path: Path) -> None:
     with serving() as stub:
         stub.error = NotFound(f"ref {HOSTILE} does not exist")
         run = runner(tmp_path / "home", stub.address)
@@ -75,7 +75,9 @@ def test_an_error_of_a_node_cannot_command_the_terminal(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", [HOSTILE, "a\x85b", "a\u2028b", "two\nlines\n", "\tü", "yes", ""])
-def test_json_and_yaml_are_exact(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_and_yaml_output_escapes_control_characters_and_round_trips(
+    text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     read: Any
     for printed, read in ((print_json, json.loads), (print_yaml, yaml.safe_load)):
         printed({"name": text, "names": [text]})

@@ -119,7 +119,9 @@ async def test_an_agent_handles_modes_long_lines_and_conflicts(client, endpoint,
         assert "NOT_FOUND" in await call("read_file", path="wide", fails=True)
 
 
-async def test_an_agent_takes_a_new_file_along_with_its_folder(client, endpoint, team, tmp_path):
+async def test_agent_resolves_the_conflict_of_a_new_file_in_a_moved_folder(
+    client, endpoint, team, tmp_path
+):
     client.repositories.create(app := f"{team}/app", default_branch="main")
     async with connect(endpoint, tmp_path) as agent:
         call = caller(agent, app)
@@ -139,7 +141,9 @@ async def test_an_agent_takes_a_new_file_along_with_its_folder(client, endpoint,
         assert (await call("read_file", path="new/b"))["text"] == "b\n"
 
 
-async def test_read_only_has_no_writes_and_a_wrong_token_reads_nothing(endpoint, tmp_path):
+async def test_read_only_mode_offers_no_write_tools_and_a_wrong_token_is_refused(
+    endpoint, tmp_path
+):
     async with connect(endpoint, tmp_path, "--read-only", token="x" * 40) as agent:
         assert not WRITES & {tool.name for tool in (await agent.list_tools()).tools}
         result = await agent.call_tool("list_repositories", {})
@@ -173,7 +177,7 @@ def edit(old, new, path="big", branch="main"):
     return {"branch": branch, "message": "Edit", "files": files}
 
 
-async def test_one_line_and_its_conflict_cost_a_few_kilobytes(client, app):
+async def test_editing_and_merging_one_line_of_a_large_file_takes_a_few_kilobytes(client, app):
     async with in_process(client) as agent:
         call = caller(agent, app)
         found = await call("search", pattern="setting_6900 ")
@@ -206,7 +210,9 @@ async def test_one_line_and_its_conflict_cost_a_few_kilobytes(client, app):
         assert (await call("merge", branch="side", source="main"))["file_count"] == 2
 
 
-async def test_an_edit_matches_once_and_keeps_a_newer_change(client, app, monkeypatch):
+async def test_edit_must_match_exactly_once_and_does_not_overwrite_a_newer_change(
+    client, app, monkeypatch
+):
     async with in_process(client) as agent:
         call = caller(agent, app)
         for old, new, cause in [
@@ -235,7 +241,7 @@ async def test_an_edit_matches_once_and_keeps_a_newer_change(client, app, monkey
         assert client.blobs.file(app, "dos").data == b"x\r\ny\r\nbbb\n"
 
 
-async def test_arguments_are_understood_or_explained(client, app):
+async def test_loose_tool_arguments_are_accepted_or_refused_with_an_explanation(client, app):
     async with in_process(client) as agent:
         call = caller(agent, app)
         schemas = json.dumps([tool.input_schema for tool in (await agent.list_tools()).tools])
@@ -268,7 +274,7 @@ async def test_arguments_are_understood_or_explained(client, app):
             assert (made["file_count"], made["warnings"]) == (1, [])
 
 
-async def test_a_resolution_takes_a_side_and_never_commits_its_name(client, app):
+async def test_resolution_by_side_commits_that_sides_content_not_the_word_ours(client, app):
     async with in_process(client) as agent:
         call, merge = caller(agent, app), {"branch": "main"}
         for branch, name in [("side", "source"), ("main", "expected_oid")]:
@@ -286,7 +292,7 @@ async def test_a_resolution_takes_a_side_and_never_commits_its_name(client, app)
         assert [client.blobs.file(app, path).data for path in "abc"] == [b"main", b"side", b"ours"]
 
 
-async def test_a_page_names_the_lines_that_it_has(client, app):
+async def test_read_file_page_reports_its_line_range(client, app):
     write(client, app, wide=("a\n" + "€" * 15000).encode(), empty=b"")
     async with in_process(client) as agent:
         call, lines = caller(agent, app), BIG.splitlines(keepends=True)

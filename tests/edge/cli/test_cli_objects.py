@@ -33,7 +33,7 @@ def commits(client: quorepo.Client, path: str) -> list[str]:
     ]
 
 
-def test_refs_are_moved_only_from_what_was_expected(
+def test_ref_update_needs_the_expected_old_value_and_deletion_needs_confirmation(
     run: Run, path: str, commits: list[str]
 ) -> None:
     first, second = commits
@@ -66,14 +66,16 @@ def test_the_suggested_deletion_of_refs_is_safe_to_paste(run, path, commits):
     assert suggested.strip() == shlex.join(["quorepo", "ref", "delete", path, name, "--yes"])
 
 
-def test_a_deletion_of_many_refs_asks_briefly(run, path, commits):
+def test_confirmation_prompt_for_deleting_many_refs_is_short(run, path, commits):
     refused = run("ref", "delete", path, *["refs/heads/main"] * 50)
 
     assert (refused.exit_code, len(refused.stderr) < 500) == (5, True)
     assert "and 40 more" in refused.stderr
 
 
-def test_a_file_is_put_and_got(run: Run, path: str, commits: list[str], tmp_path: Path) -> None:
+def test_file_put_and_file_get_round_trip_binary_content(
+    run: Run, path: str, commits: list[str], tmp_path: Path
+) -> None:
     content = bytes(range(256))
     source = tmp_path / "source"
     source.write_bytes(content)
@@ -110,7 +112,7 @@ def test_a_diff_is_what_git_prints(run: Run, path: str, commits: list[str]) -> N
     assert "modified" in run("diff", path, *commits, "--name-status").stdout
 
 
-def test_a_patch_that_lacks_a_file_says_so(
+def test_diff_that_omits_a_large_file_says_so_and_exits_with_1(
     run: Run, client: quorepo.Client, path: str, commits: list[str]
 ) -> None:
     """It looked complete, and ended with 0."""
@@ -127,7 +129,7 @@ def test_a_patch_that_lacks_a_file_says_so(
     ]
 
 
-def test_nobody_there_is_code_3(run: Run) -> None:
+def test_unreachable_server_gives_exit_code_3(run: Run) -> None:
     result = run("log", "a", "--timeout", "0.3", QUOREPO_ENDPOINT="127.0.0.1:1")
     assert result.exit_code == 3
     assert "127.0.0.1:1 (connection refused)\n" in result.stderr
@@ -175,7 +177,9 @@ def test_deleting_a_folder_says_that_it_is_one(run, client, path, slash, options
     assert "folder" not in missing.stderr
 
 
-def test_which_of_two_deleted_repositories_is_meant_is_asked(run: Run, path: str) -> None:
+def test_undelete_of_an_ambiguous_path_fails_and_lists_the_repository_ids(
+    run: Run, path: str
+) -> None:
     ids = []
     for _ in range(2):
         assert run("repo", "create", path).exit_code == 0

@@ -50,7 +50,7 @@ def source(work: WorkTree, tmp_path: Path) -> Iterator[Backend]:
         yield served
 
 
-def test_bundles_and_archives(
+def test_unbundle_bundle_and_archive_commands_transfer_a_repository(
     api: Api, run: Run, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     file = tmp_path / "all.bundle"
@@ -81,7 +81,7 @@ def test_bundles_and_archives(
         }
 
 
-def test_an_import_is_waited_for_or_not(
+def test_import_command_can_wait_or_run_in_the_background(
     api: Api, run: Run, source: Backend, path: str, tmp_path: Path
 ) -> None:
     source.authorization = SECRET
@@ -112,7 +112,7 @@ def test_an_import_is_waited_for_or_not(
     assert run("repo", "import", path, "https://h/a", "--authorization-file", "none").exit_code == 2
 
 
-def test_an_import_that_nobody_tells_of_any_more_is_not_called_undone() -> None:
+def test_import_whose_status_is_unavailable_is_reported_as_an_unknown_outcome() -> None:
     """It said that nothing was changed, while the import went on."""
     operation: Any = SimpleNamespace(
         name="n1/1", path="a", state="running", phase="", bytes_done=0, request_id="the-id"
@@ -136,7 +136,7 @@ def test_an_import_that_nobody_tells_of_any_more_is_not_called_undone() -> None:
         ("git-receive-pack", EXIT_UNKNOWN, "the push may have been done"),
     ],
 )
-def test_a_transfer_that_git_breaks_off_says_what_is_known(
+def test_git_disconnect_during_a_transfer_is_reported_with_its_outcome(
     run, client, path, monkeypatch, service, exit_code, words
 ) -> None:
     client.repositories.create(path)

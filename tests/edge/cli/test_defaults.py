@@ -50,7 +50,7 @@ def test_the_name_of_a_debug_bundle_chooses_its_format(run, tmp_path):
     assert run("cluster", "debug-bundle", "--file", str(tmp_path / "a.zip")).exit_code == 2
 
 
-def test_the_plan_of_an_undeletion_shows_its_moment(run, client, path):
+def test_undeletion_dry_run_shows_the_parsed_since_time(run, client, path):
     client.repositories.create(path)
     client.repositories.delete(path)
     plan = run("repo", "undelete", "--below", "team/", "--since", "@60", "--dry-run").stdout

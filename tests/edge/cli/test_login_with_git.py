@@ -80,7 +80,7 @@ def programs(sso, git="2.56.0", lfs=NEW):
 
 
 @pytest.mark.parametrize("size", [1, 40_000])  # git streams more than 1 MiB, after a probe
-def test_a_push_outlasts_its_token_in_a_hook(sso, tmp_path, size):
+def test_push_succeeds_if_its_token_expires_during_the_pre_push_hook(sso, tmp_path, size):
     assert sso.log_in().exit_code == 0
     work = WorkTree(tmp_path / "work")
     work.commit("first", {"noise": hashlib.shake_128().digest(size * 32)})
@@ -93,7 +93,7 @@ def test_a_push_outlasts_its_token_in_a_hook(sso, tmp_path, size):
 
 
 @pytest.mark.parametrize("lfs", [pytest.param(OLD, marks=pytest.mark.slow), NEW])
-def test_a_push_outlasts_its_token_in_an_lfs_upload(sso, tmp_path, monkeypatch, lfs):
+def test_push_succeeds_if_its_token_expires_during_an_lfs_upload(sso, tmp_path, monkeypatch, lfs):
     holder, uploads = TransferTokens.holder, itertools.count()
 
     def expiring(*arguments):
@@ -109,7 +109,7 @@ def test_a_push_outlasts_its_token_in_an_lfs_upload(sso, tmp_path, monkeypatch, 
     assert len(sso.issued) == 2
 
 
-def test_refusals_cause_no_loop_and_end_no_login(sso, tmp_path):
+def test_refusals_cause_no_retry_loop_and_no_logout(sso, tmp_path):
     assert sso.log_in().exit_code == 0
     work = LfsTree(tmp_path / "work", environment=programs(sso))
     work.commit("first", {"a.bin": "large"})

@@ -123,7 +123,9 @@ CASES = {
 
 
 @pytest.mark.parametrize("kind", CASES)
-def test_only_equal_settings_count_as_existing(run, client, team, url, kind, monkeypatch):
+def test_exist_ok_succeeds_only_if_the_existing_settings_are_equal(
+    run, client, team, url, kind, monkeypatch
+):
     command, first, same, other, difference = (x.format(team=team, url=url) for x in CASES[kind])
     client.users.add(team)
     client.repositories.create(f"{team}/app")
@@ -149,19 +151,19 @@ def test_concurrent_requests_add_one_webhook(client, team, url):
     assert len(list(client.webhooks.list(f"{team}/"))) == 1
 
 
-def test_a_webhook_below_a_folder_is_not_the_folders(run, client, team, url):
+def test_exist_ok_does_not_mistake_a_subfolders_webhook_for_the_folders(run, client, team, url):
     for path in f"{team}/below/", f"{team}/":
         run(f"webhook add {path} {url} --secret-file hook.secret --exist-ok")
     assert len(list(client.webhooks.list(f"{team}/"))) == 2
 
 
-def test_nothing_is_compared_that_the_caller_may_not_read(run, api, client, team):
+def test_exist_ok_does_not_reveal_settings_of_an_unreadable_repository(run, api, client, team):
     client.repositories.create(f"{team}/app", object_format="sha256")
     token = add_user(api, "write", "elsewhere/").token
     assert "sha256" not in run(f"repo create {team}/app --exist-ok", 1, token).stderr
 
 
-def test_a_signing_key_exists_only_for_its_user(run, client):
+def test_exist_ok_accepts_an_existing_signing_key_only_for_the_same_user(run, client):
     key = pytest.importorskip("pysequoia").Tsk.generate("ada")
     Path("ada.asc").write_text(str(key.extract_certificate()))
     ada, eve = (client.users.add(unique("user")).user for _ in range(2))
@@ -170,7 +172,7 @@ def test_a_signing_key_exists_only_for_its_user(run, client):
     run(line.replace(ada, eve), 1)
 
 
-def test_a_token_file_is_never_overwritten_or_made_up(run, client, team):
+def test_save_token_never_overwrites_a_file_or_writes_one_for_an_existing_user(run, client, team):
     line = f"user add {team} --exist-ok --save-token"
     assert "never overwritten" in run(f"{line} hook.secret", 1).stderr
     assert "cannot write" in run(f"{line} no/folder", 1).stderr
@@ -186,7 +188,7 @@ def test_a_token_file_is_never_overwritten_or_made_up(run, client, team):
 
 
 @pytest.mark.parametrize("option", ["--exist-ok", "--request-id {}"])
-def test_a_token_survives_a_lost_answer(run, team, monkeypatch, option):
+def test_save_token_recovers_the_token_after_a_lost_response(run, team, monkeypatch, option):
     def lose_answer(*given, add=Users.add, **options):
         add(*given, **options)
         raise errors.OutcomeUnknown("lost", conclusion="unknown", request_id=options["request_id"])
@@ -200,7 +202,7 @@ def test_a_token_survives_a_lost_answer(run, team, monkeypatch, option):
     run(f"user show {team}", token=Path("token").read_text().strip())
 
 
-def test_a_token_survives_a_file_that_appears_meanwhile(run, team, monkeypatch):
+def test_save_token_uses_another_file_if_the_target_appears_meanwhile(run, team, monkeypatch):
     def take_name(*given, add=Users.add, **options):
         Path("token").write_text("other")
         return add(*given, **options)

@@ -127,7 +127,7 @@ def test_the_log_marks_forced_updates(api, repo, work, oids, run):
     assert kinds == ["deleted", "forced", "forced", "created"]
 
 
-def test_the_log_guesses_nothing_about_pruned_commits(api, repo, work, run):
+def test_ref_log_leaves_forced_unknown_if_the_commits_were_pruned(api, repo, work, run):
     url = api.under_test.url(repo.path)
     for value in ("main~2", "main", "main~2"):
         work.git("push", "--force", url, f"{value}:refs/heads/main")
@@ -137,7 +137,7 @@ def test_the_log_guesses_nothing_about_pruned_commits(api, repo, work, run):
     assert [one["forced"] for one in run(f"ref log {repo.path} main -n 2 -o json")] == [True, None]
 
 
-def test_a_force_push_is_undone_and_so_is_the_restore(api, repo, work, oids, run, tmp_path):
+def test_restore_undoes_a_force_push_and_can_itself_be_undone(api, repo, work, oids, run, tmp_path):
     url, good = api.under_test.url(repo.path), repo.refs()
     work.git("push", "--force", url, "main~2:main", ":v1", "main~1:refs/heads/new")
     bad = repo.refs()
@@ -161,7 +161,7 @@ def test_a_force_push_is_undone_and_so_is_the_restore(api, repo, work, oids, run
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_any_revision_restored_equals_the_refs_of_then(client, repo, oids, seed):
+def test_restore_to_any_revision_reproduces_the_refs_at_that_revision(client, repo, oids, seed):
     chance = random.Random(seed)
     if seed:  # a fork's first refs have no history
         repo = Repo(client, client.repositories.fork(repo.path, unique("undo/fork")).path)
@@ -194,7 +194,7 @@ def test_only_named_refs_are_restored_and_head_stays(client, repo, oids):
     assert client.refs.get(repo.path, "HEAD").oid == repo.log("HEAD")[0].new_oid == oids[1]
 
 
-def test_wrong_moments_and_names_change_nothing(repo, oids, run):
+def test_restore_with_an_invalid_time_or_ref_name_is_refused(repo, oids, run):
     repo.set(MAIN, oids[0])
     for words, code, said in (
         ("--at '1d ago'", 1, "did not exist then"),
@@ -221,7 +221,7 @@ def test_a_restore_does_what_its_plan_said_or_fails(repo, oids, run, monkeypatch
     assert repo.refs()[MAIN] == oids[2]
 
 
-def test_a_racing_push_fails_the_whole_restore_and_its_repeat(repo, oids, before_proposal):
+def test_racing_push_fails_the_whole_restore_and_its_retry(repo, oids, before_proposal):
     how = {"before": repo.set(MAIN, oids[0]), "request_id": str(new_request_uuid())}
     repo.set("refs/tags/v1", "")
     before_proposal(lambda: repo.set(MAIN, oids[1]))
@@ -232,7 +232,7 @@ def test_a_racing_push_fails_the_whole_restore_and_its_repeat(repo, oids, before
     assert repo.refs() == {MAIN: oids[1]}
 
 
-def test_all_attempts_get_the_first_answer(repo, oids, before_proposal):
+def test_retries_of_a_restore_get_the_first_result(repo, oids, before_proposal):
     how, first = {"before": repo.set(MAIN, oids[0]), "request_id": str(new_request_uuid())}, []
 
     def overtake():
@@ -246,7 +246,9 @@ def test_all_attempts_get_the_first_answer(repo, oids, before_proposal):
     assert repo.refs()[MAIN] == oids[1]
 
 
-def test_pruned_objects_are_named(api, client, repo, oids, before_proposal):
+def test_restore_to_a_pruned_commit_fails_and_names_the_commit(
+    api, client, repo, oids, before_proposal
+):
     forced = repo.set(MAIN, oids[0])
     tick(api)  # a prune keeps what a ref reached in the millisecond of the last entry
     repo.set("refs/heads/new", oids[0])
@@ -258,7 +260,7 @@ def test_pruned_objects_are_named(api, client, repo, oids, before_proposal):
     assert repo.refs() == refs
 
 
-def test_more_refs_than_a_transaction_takes_go_by_name(repo, oids):
+def test_restore_of_too_many_refs_is_refused_but_works_in_named_parts(repo, oids):
     names = [f"refs/heads/{number}" for number in range(REFS_MAX + 1)]
     first, *_ = [repo.set(name, oids[0]) for name in names]
     with pytest.raises(errors.LimitExceeded, match="9 refs differ"):
@@ -267,7 +269,7 @@ def test_more_refs_than_a_transaction_takes_go_by_name(repo, oids):
     assert repo.restore(before=first).change_count == REFS_MAX
 
 
-def test_a_writer_meets_rules_and_no_hidden_refs(api, endpoint, repo, oids, run):
+def test_writers_restore_obeys_rules_and_skips_hidden_refs(api, endpoint, repo, oids, run):
     hidden, request_id = repo.set(HIDDEN, oids[0]), str(new_request_uuid())
     repo.set(MAIN, oids[0])
     run(f"access rule set {repo.path} main --no-force")
@@ -293,7 +295,7 @@ def test_pages_may_end_inside_a_transaction_or_be_empty(repo, oids, monkeypatch)
     assert sorted(len(page.items) for page in pages) == [0, 0, 1]
 
 
-def test_repositories_below_a_path_come_back(api, client, run, monkeypatch):
+def test_undelete_below_brings_back_a_folders_deleted_repositories(api, client, run, monkeypatch):
     team, repositories = unique("team"), client.repositories
 
     def deleted(path):

@@ -123,7 +123,9 @@ def test_a_fetch_copies_exactly_what_the_revision_needs(
     assert client.repositories.get(target).pack_count == len(view.packs.packs)
 
 
-def test_a_fetch_drops_commits_of_a_branch_and_moves_a_tag_only_if_told(client, source, target):
+def test_fetch_rewinds_a_branch_or_moves_a_tag_only_with_force_or_expected_oid(
+    client, source, target
+):
     def fetch(ref, revision, **options):
         return client.operations.fetch_ref(
             target, ref, revision, source_repository=SOURCE, **options
@@ -206,7 +208,7 @@ def test_a_write_stores_only_what_its_result_needs(api, client, source, target, 
     assert (source.first in stored(api, target)) == (call in ("merge", "rebase"))
 
 
-def test_commits_of_the_source_are_rebased_without_their_originals(
+def test_rebase_from_another_repository_does_not_store_the_original_commits(
     api, client, source, target, tmp_path
 ):
     result = client.operations.rebase(
@@ -219,7 +221,9 @@ def test_commits_of_the_source_are_rebased_without_their_originals(
     assert source.first not in stored(api, target)
 
 
-def test_only_what_visible_refs_reach_is_taken(api, client, source, target):
+def test_only_objects_reachable_from_the_sources_visible_refs_can_be_used(
+    api, client, source, target
+):
     user = add_user(api, "write", target)
     grant(api, user.user, "read", SOURCE)
     there, before = {"source_repository": SOURCE}, client.repositories.get(target)
@@ -241,7 +245,9 @@ def test_only_what_visible_refs_reach_is_taken(api, client, source, target):
     assert client.commits.count(target, source.hidden, exclusions=["main"], **there) == 4
 
 
-def test_a_commit_that_a_fork_stores_unreached_needs_a_source_that_shows_it(api, client, source):
+def test_unreachable_commit_in_a_fork_is_usable_only_via_a_source_that_reaches_it(
+    api, client, source
+):
     fork = client.repositories.fork(SOURCE, unique("bob/app")).path
     with pytest.raises(errors.NotFound):
         client.diffs.stats(fork, source.gone, "main", source_repository="template")
@@ -280,7 +286,7 @@ def test_the_right_to_read_is_checked_again_before_the_proposal(
     assert source.first not in stored(api, target)
 
 
-def test_a_deletion_of_the_source_harms_neither_the_copy_nor_a_repeat(
+def test_deleting_the_source_during_a_fetch_harms_neither_the_copy_nor_a_retry(
     api, client, source, target, tmp_path, monkeypatch
 ):
     fork, commit = client.repositories.fork(SOURCE, unique("bob/app")).path, Operations._commit
@@ -340,7 +346,9 @@ def test_a_copy_is_made_once_although_another_ref_changes_meanwhile(
     assert source.first in reached(api, target, tmp_path)
 
 
-def test_a_copy_stops_at_the_reserve_of_the_disk(api, client, source, target, monkeypatch):
+def test_fetch_is_refused_when_it_would_use_the_disk_reserve(
+    api, client, source, target, monkeypatch
+):
     disk = api.under_test.edge.replica.disk
     monkeypatch.setattr(disk, "check_new", lambda *_: None)  # there was room at the start
     monkeypatch.setattr(type(disk), "reserve_bytes", 2**60)
@@ -377,7 +385,7 @@ def test_refusals_name_their_cause_and_change_nothing(api, client, source, targe
 
 
 @pytest.mark.parametrize("limit", [{"push_bytes_max": 50_000}, {"push_objects_max": 5}])
-def test_the_limits_of_a_push_hold(work, tmp_path, limit):
+def test_push_limits_apply_to_a_fetch_from_another_repository(work, tmp_path, limit):
     with serving_api(tmp_path / "data", limits=limit) as api, connect(api) as client:
         for number in range(3):
             work.commit("part", {"part": NOISE[number * 20_000 :][:20_000]})
@@ -444,7 +452,7 @@ def test_the_advice_of_the_merge_command_can_be_followed(
     assert "resolutions" not in told
 
 
-def test_the_commands_and_what_record_and_audit_say(
+def test_cross_repository_commands_are_logged_and_audited_on_both_sides(
     api, client, endpoint, source, target, tmp_path, caplog
 ):
     caplog.set_level(logging.INFO)

@@ -131,7 +131,9 @@ def test_the_python_client_reconnects_and_keeps_its_download(
         eventually(lambda: client.repositories.get(path) and 1 not in balancer.open, timeout_s=5)
 
 
-def test_a_generated_client_is_moved_once_its_download_is_whole(node, balancer, large, monkeypatch):
+def test_grpc_client_leaves_a_drained_node_only_after_its_download_completes(
+    node, balancer, large, monkeypatch
+):
     monkeypatch.setattr(grpc_server, "_GOAWAY_S_FIRST", 0)
     checked_at = node.edge.health.readiness._checked_at
     eventually(

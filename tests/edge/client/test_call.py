@@ -31,7 +31,7 @@ def test_every_method_is_served_and_can_be_called(endpoint):
                 list(outsider.call(method.request()))
 
 
-def test_every_shape_of_call(client, path):
+def test_call_handles_unary_client_streaming_and_server_streaming_methods(client, path):
     client.call(repository_pb2.CreateRepositoryRequest(path=path))
     made = client.call(iter(commit(path)))
     got = client.call(ref_pb2.GetRefRequest(repository=path, name=b"refs/heads/main"))
@@ -42,7 +42,7 @@ def test_every_shape_of_call(client, path):
         client.call(ref_pb2.GetRefRequest(repository=path, name=b"refs/heads/none"))
 
 
-async def test_every_shape_of_call_with_asyncio(endpoint, path):
+async def test_asyncio_call_handles_unary_and_streaming_methods(endpoint, path):
     async with aio.Client(endpoint, token=TOKEN) as client:
         await client.call(repository_pb2.CreateRepositoryRequest(path=path))
         made = await client.call(commit(path))

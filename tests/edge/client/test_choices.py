@@ -39,7 +39,7 @@ def _no_calls(monkeypatch: pytest.MonkeyPatch) -> None:
         (types.RefOrder, lambda client: next(client.refs.list("p", order="x"))),
     ],
 )
-def test_the_error_lists_the_words_of_the_type(
+def test_error_for_an_invalid_choice_lists_the_allowed_values(
     client: quorepo.Client, literal: Any, call: Any
 ) -> None:
     words = ", ".join(repr(word) for word in get_args(literal) if word)

@@ -47,7 +47,7 @@ def test_the_synchronous_client_is_made_from_the_asynchronous_one() -> None:
     assert stale == [], "run `make generate` and commit the result"
 
 
-def test_the_package_shows_what_it_offers() -> None:
+def test_package_exports_exactly_its_public_names() -> None:
     shown = [name for name in dir(quorepo) if not name.startswith("_")]
     assert shown == ["Client", "Listing", "aio", "errors", "types"]
     assert all(getattr(quorepo, name) for name in shown)
@@ -60,7 +60,9 @@ def test_importing_the_package_imports_no_grpc(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-P", "-c", code], cwd=tmp_path, check=True)
 
 
-def test_a_repository_through_its_life(client: quorepo.Client, path: str) -> None:
+def test_repository_can_be_created_updated_renamed_deleted_and_undeleted(
+    client: quorepo.Client, path: str
+) -> None:
     made = client.repositories.create(path, default_branch="main")
     assert client.repositories.get(path) == made
     assert (made.head, made.object_format) == (b"refs/heads/main", "sha1")
@@ -110,7 +112,9 @@ def test_refs_are_compared_and_swapped(client: quorepo.Client, path: str) -> Non
     assert [ref.name for ref in client.refs.list(path)] == [b"refs/heads/main"]
 
 
-def test_many_transactions_of_refs_each_have_an_outcome(client: quorepo.Client, path: str) -> None:
+def test_update_many_returns_an_outcome_for_each_transaction(
+    client: quorepo.Client, path: str
+) -> None:
     client.repositories.create(path, default_branch="main")
     first = write(client, path, "a", b"1")
     given = str(uuid.uuid4())
@@ -130,7 +134,7 @@ def test_many_transactions_of_refs_each_have_an_outcome(client: quorepo.Client, 
         client.refs.update_many([])
 
 
-def test_large_content_goes_and_comes_whole(client: quorepo.Client, path: str) -> None:
+def test_large_file_round_trips_intact(client: quorepo.Client, path: str) -> None:
     content = bytes(range(256)) * 6000
     client.repositories.create(path, default_branch="main")
     write(client, path, "large.bin", content)
@@ -177,7 +181,7 @@ def test_a_conflict_names_its_paths(client: quorepo.Client, path: str) -> None:
     assert [c.new_path for c in client.diffs.changes(path, "main", "topic")] == [b"a"]
 
 
-def test_a_repeated_request_is_done_once(client: quorepo.Client, path: str) -> None:
+def test_retried_commit_is_applied_once(client: quorepo.Client, path: str) -> None:
     client.repositories.create(path, default_branch="main")
     request_id = "018f0000-0000-4000-8000-000000000001"
     first = write(client, path, "a", b"1", request_id=request_id)
@@ -219,7 +223,7 @@ def test_wrong_options_are_refused_before_anything_is_tried(options: dict[str, A
         quorepo.Client(**options)
 
 
-async def test_the_asynchronous_client_does_the_same(endpoint: str, path: str) -> None:
+async def test_asynchronous_client_commits_reads_and_watches(endpoint: str, path: str) -> None:
     async with aio.Client(endpoint, token=TOKEN) as client:
         await client.repositories.create(path, default_branch="main")
         await asyncio.gather(
@@ -254,7 +258,7 @@ def test_a_watch_ends_at_its_timeout_and_resumes_at_a_cursor(
     assert [change.new_oid for change in event.ref_changes] == [second]
 
 
-def test_a_repository_that_another_client_made_again_is_read(
+def test_repository_recreated_by_another_client_can_be_read(
     client: quorepo.Client, endpoint: str, path: str
 ) -> None:
     with quorepo.Client(endpoint, token=TOKEN) as reader:
@@ -269,7 +273,7 @@ def test_a_repository_that_another_client_made_again_is_read(
         assert reader.blobs.file(path, "a").data == b"again"
 
 
-def test_commits_are_repeated_taken_back_and_replayed(client: quorepo.Client, path: str) -> None:
+def test_client_can_rebase_cherry_pick_and_revert(client: quorepo.Client, path: str) -> None:
     client.repositories.create(path, default_branch="main")
     write(client, path, "a", b"a\n")
     client.operations.create_branch(path, "topic", "main")
@@ -286,7 +290,7 @@ def test_commits_are_repeated_taken_back_and_replayed(client: quorepo.Client, pa
     assert [entry.path for entry in client.commits.tree(path, "main")] == [b"a", b"c"]
 
 
-def test_the_cluster_is_told_of_without_a_leader(api: Api, client: quorepo.Client) -> None:
+def test_cluster_status_is_served_without_a_leader(api: Api, client: quorepo.Client) -> None:
     """By a node that does not serve: that is when it is asked for."""
     api.under_test.core.has_leader = False
     try:
@@ -300,7 +304,9 @@ def test_the_cluster_is_told_of_without_a_leader(api: Api, client: quorepo.Clien
         api.under_test.core.has_leader = True
 
 
-def test_join_tokens_and_the_check_of_packs(client: quorepo.Client) -> None:
+def test_client_can_create_a_join_token_and_start_a_pack_verification(
+    client: quorepo.Client,
+) -> None:
     made = client.cluster.create_join_token("n4", lifetime_s=60)
     assert made.token.startswith("quorepo-join-1:for-n4")
     assert made.expire_time is not None

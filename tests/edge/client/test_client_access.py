@@ -47,7 +47,7 @@ def test_a_private_key_is_neither_sent_nor_shown(client, form):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_public_key_is_read_as_editors_save_it(client, encoding):
+def test_public_key_is_accepted_with_comments_crlf_and_other_encodings(client, encoding):
     def saved(text):
         return f"# mine\n\n  {text}\n".replace("\n", "\r\n").encode(encoding)
 
@@ -59,7 +59,7 @@ def test_a_public_key_is_read_as_editors_save_it(client, encoding):
     assert (issuer.public_keys, issuer.below) == ((PEM,), ("team/",))
 
 
-def test_an_empty_value_is_not_taken_for_a_generous_default(client):
+def test_zero_ttl_or_empty_operations_are_refused_instead_of_defaulted(client):
     for call in (
         lambda: client.users.add("alice", ttl_s=0),
         lambda: client.access.mint_token("/", ttl_s=0),
@@ -69,7 +69,7 @@ def test_an_empty_value_is_not_taken_for_a_generous_default(client):
             call()
 
 
-def test_a_token_survives_lost_answers(api, client, endpoint, monkeypatch):
+def test_new_token_is_still_returned_after_lost_responses(api, client, endpoint, monkeypatch):
     core, failures = api.under_test.edge.base.core, []
     propose = core.propose
 

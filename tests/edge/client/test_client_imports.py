@@ -40,7 +40,7 @@ def source(work: WorkTree, tmp_path: Path) -> Iterator[Backend]:
         yield served
 
 
-def test_a_bundle_goes_in_and_comes_out(
+def test_bundle_import_and_export_round_trip_the_refs(
     api: Api, client: quorepo.Client, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     file = tmp_path / "all.bundle"
@@ -90,7 +90,9 @@ def test_an_import_is_begun_and_waited_for(
     assert client.refs.exists(path, "refs/tags/v1")
 
 
-def test_what_can_not_be_imported(client: quorepo.Client, source: Backend, path: str) -> None:
+def test_import_of_a_missing_or_unsupported_source_raises_an_error(
+    client: quorepo.Client, source: Backend, path: str
+) -> None:
     begun = client.imports.start(path, source.url("none.git"))
     with pytest.raises(errors.SourceFailed) as raised:
         client.imports.wait(begun.name)
@@ -111,7 +113,9 @@ def test_what_can_not_be_imported(client: quorepo.Client, source: Backend, path:
         ("STATE_UNSPECIFIED", "", errors.OutcomeUnknown, "unknown"),
     ],
 )
-def test_wait_raises_for_every_end_but_done(client, monkeypatch, state, reason, kind, conclusion):
+def test_wait_raises_unless_the_import_succeeds(
+    client, monkeypatch, state, reason, kind, conclusion
+):
     answer = import_pb2.WaitOperationResponse(operation={"state": state, "error_reason": reason})
     monkeypatch.setattr(client.imports, "_ask", lambda _: answer)
     with pytest.raises(errors.ApiError) as raised:
@@ -119,13 +123,13 @@ def test_wait_raises_for_every_end_but_done(client, monkeypatch, state, reason, 
     assert (type(raised.value), raised.value.conclusion) == (kind, conclusion)
 
 
-def test_an_import_that_wait_cannot_follow_may_still_be_done(client: quorepo.Client) -> None:
+def test_waiting_for_an_unknown_import_reports_an_unknown_outcome(client: quorepo.Client) -> None:
     with pytest.raises(errors.NotFound) as raised:
         client.imports.wait(f"n2/00000000/{new_request_uuid()}")
     assert raised.value.conclusion == "unknown"
 
 
-async def test_the_asynchronous_client_does_the_same(
+async def test_asynchronous_client_starts_an_import_and_waits_for_it(
     endpoint: str, source: Backend, path: str
 ) -> None:
     async with quorepo.aio.Client(endpoint, token=TOKEN) as client:
@@ -133,7 +137,7 @@ async def test_the_asynchronous_client_does_the_same(
         assert (await client.imports.wait(begun.name)).state == "done"
 
 
-def test_an_operation_is_found_whichever_endpoint_has_its_turn(
+def test_import_is_found_although_only_one_of_two_endpoints_knows_it(
     api: Api, endpoint: str, source: Backend, path: str, tmp_path: Path
 ) -> None:
     """It is known to one node; the other one says NOT_FOUND."""

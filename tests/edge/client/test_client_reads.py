@@ -44,7 +44,7 @@ def out(work: WorkTree, *arguments: str) -> list[str]:
     return work.git(*arguments).stdout.splitlines()
 
 
-def test_refs(reader: quorepo.Client, work: WorkTree) -> None:
+def test_ref_listings_and_lookups_match_git(reader: quorepo.Client, work: WorkTree) -> None:
     by_date = out(
         work, "for-each-ref", "--sort=-committerdate", "--format=%(refname)", "refs/heads"
     )
@@ -60,7 +60,7 @@ def test_refs(reader: quorepo.Client, work: WorkTree) -> None:
         list(reader.refs.list(PATH, order="size"))
 
 
-def test_head_is_pointed_elsewhere_only_from_what_was_expected(
+def test_set_head_fails_unless_head_has_the_expected_value(
     client: quorepo.Client, api: Api, path: str, work: WorkTree
 ) -> None:
     work.git("push", WITHOUT_FILES, "--quiet", api.under_test.url(path), "main", "side")
@@ -73,7 +73,7 @@ def test_head_is_pointed_elsewhere_only_from_what_was_expected(
     client.refs.set_head(path, branch="main", expected_oid=work.head())
 
 
-def test_histories(reader: quorepo.Client, work: WorkTree) -> None:
+def test_commit_lists_counts_and_stats_match_git(reader: quorepo.Client, work: WorkTree) -> None:
     commits = reader.commits
     assert [c.oid for c in commits.list(PATH, "main", "side", order="topological")] == out(
         work, "rev-list", "--topo-order", "main", "side"
@@ -99,7 +99,7 @@ def test_histories(reader: quorepo.Client, work: WorkTree) -> None:
     )
 
 
-def test_files_and_their_lines(reader: quorepo.Client, work: WorkTree) -> None:
+def test_tree_listings_blame_and_search_match_git(reader: quorepo.Client, work: WorkTree) -> None:
     commits = reader.commits
     listed = [path.decode() for path in commits.files(PATH, page_size=1)]
     assert listed == out(work, "ls-tree", "-r", "--name-only", "main")
@@ -132,7 +132,9 @@ def test_files_and_their_lines(reader: quorepo.Client, work: WorkTree) -> None:
     assert commits.search(PATH, "l", matches_max=1).truncated_by == "matches_max"
 
 
-def test_blobs(reader: quorepo.Client, work: WorkTree) -> None:
+def test_blobs_can_be_listed_read_and_fetched_in_batches(
+    reader: quorepo.Client, work: WorkTree
+) -> None:
     blobs = {blob.path: blob for blob in reader.blobs.list(PATH, page_size=1)}
     assert blobs[b"large"].size == 4_000_000
     pointer = BlobInfo(
@@ -157,7 +159,7 @@ def test_blobs(reader: quorepo.Client, work: WorkTree) -> None:
     assert (small[0].size, small[0].data, small[1].data) == (4_000_000, None, b"hello\n")
 
 
-def test_diffs(reader: quorepo.Client, work: WorkTree) -> None:
+def test_patches_and_diff_stats_match_git(reader: quorepo.Client, work: WorkTree) -> None:
     options = DiffOptions(context_lines=0)
     (patch,) = reader.diffs.patches(PATH, "v1", "main", paths=["src"], options=options)
     assert (
@@ -172,7 +174,9 @@ def test_diffs(reader: quorepo.Client, work: WorkTree) -> None:
     assert (stats.files, stats.additions, stats.deletions) == (1, 1, 1)
 
 
-def test_repositories_are_chosen_by_what_they_are(client: quorepo.Client, path: str) -> None:
+def test_repository_listing_filters_by_path_format_read_only_and_fork(
+    client: quorepo.Client, path: str
+) -> None:
     made = client.repositories.create(f"{path}/one")
     client.repositories.create(f"{path}/two", object_format="sha256")
     client.repositories.fork(f"{path}/one", f"{path}/fork-of-one")
@@ -192,7 +196,7 @@ def test_repositories_are_chosen_by_what_they_are(client: quorepo.Client, path: 
     assert listed(forked_from_id="0" * 32) == []
 
 
-def test_what_a_repository_is_as_a_whole(
+def test_client_reads_a_repositorys_size_checksum_fsck_report_and_archive(
     reader: quorepo.Client, client: quorepo.Client, work: WorkTree, path: str
 ) -> None:
     repositories = reader.repositories

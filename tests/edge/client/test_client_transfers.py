@@ -135,7 +135,7 @@ async def test_the_asynchronous_client_streams_both_ways(
         assert packed(b"".join(chunks))[:4] == b"PACK"
 
 
-def test_what_git_has_words_for_is_part_of_the_answer(
+def test_git_protocol_errors_are_returned_in_the_response_not_raised(
     api: Api, client: quorepo.Client, path: str, work: WorkTree
 ) -> None:
     list(client.transfers.receive_pack(path, creation(work)))
@@ -150,7 +150,7 @@ def test_what_git_has_words_for_is_part_of_the_answer(
     assert set(refs_of(api.under_test.url(path))) == {"HEAD", MAIN}
 
 
-def test_what_the_call_itself_is_refused_for(
+def test_missing_repository_bad_path_and_bad_token_raise_api_errors(
     client: quorepo.Client, endpoint: str, path: str, work: WorkTree
 ) -> None:
     with pytest.raises(errors.NotFound):
@@ -283,7 +283,7 @@ def test_a_push_that_breaks_off_before_its_report_is_sent_again_as_the_same_requ
 
 
 @pytest.mark.parametrize("once", [False, True])
-def test_a_push_that_was_refused_for_now_is_sent_again_if_it_can_be(
+def test_temporarily_refused_push_is_retried_only_if_its_body_can_be_resent(
     node: tuple[Node, quorepo.Client], once: bool
 ) -> None:
     served, client = node
@@ -298,7 +298,7 @@ def test_a_push_that_was_refused_for_now_is_sent_again_if_it_can_be(
         assert served.calls == 2
 
 
-def test_a_fetch_is_asked_again_until_its_first_chunk_and_never_passes_for_whole(
+def test_fetch_is_retried_before_its_first_chunk_and_raises_if_truncated(
     node: tuple[Node, quorepo.Client],
 ) -> None:
     served, client = node

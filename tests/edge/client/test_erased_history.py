@@ -114,7 +114,7 @@ def test_dry_runs_name_the_forks_of_all_pages(api, client, run, monkeypatch):
 
 
 @pytest.mark.usefixtures("tag")
-def test_a_purge_needs_a_deletion_an_admin_and_a_yes(api, client, endpoint, run):
+def test_purge_needs_a_deleted_repository_a_root_admin_and_confirmation(api, client, endpoint, run):
     client.repositories.fork(APP, "team/fork")
     assert "is not deleted" in run(f"repo purge {APP} --yes", False)
     assert "no deleted repository" in run("repo purge --id none --yes", False)
@@ -134,7 +134,7 @@ def test_a_purge_needs_a_deletion_an_admin_and_a_yes(api, client, endpoint, run)
     assert (last["action"], last["user"], last["path"]) == ("purge", "admin", APP)
 
 
-def test_a_purge_by_path_takes_no_successor(client):
+def test_retried_purge_by_path_spares_a_later_repository_at_that_path(client):
     repositories, request_id = client.repositories, str(new_request_uuid())
 
     def deleted():
@@ -151,7 +151,7 @@ def test_a_purge_by_path_takes_no_successor(client):
 
 
 @pytest.mark.usefixtures("tag")
-def test_a_purge_names_all_copies_and_its_repeat_the_forks(api, client, work):
+def test_purge_lists_copies_and_forks_and_its_retry_lists_only_the_forks(api, client, work):
     work.git("push", api.under_test.url("team/copy"), "main")
     client.repositories.fork(APP, "team/fork")
     client.repositories.delete(APP)
@@ -165,7 +165,7 @@ def test_a_purge_names_all_copies_and_its_repeat_the_forks(api, client, work):
 
 
 @pytest.mark.usefixtures("tag")
-def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
+def test_purge_empties_the_caches(api, client, work, tmp_path):
     edge = api.under_test.edge
     work.git("clone", "--depth=1", api.under_test.url(APP), str(tmp_path / "clone"))
     assert edge.replica.fetch_cache.pack_count
@@ -190,7 +190,7 @@ def leaked(api, client, work):
     return work.head()
 
 
-def test_an_erasure_tells_its_losses_first_and_changes_no_fork(client, run, leaked):
+def test_erasure_shows_what_it_will_drop_first_and_leaves_forks_unchanged(client, run, leaked):
     before, fork = client.repositories.get(APP), client.repositories.get("forks/app")
     told = run(f"repo prune {APP} --erase", False)
     for text in ("3 unreachable", "refs/heads/main can no", "forks/app shares", "confirmation"):
@@ -227,7 +227,9 @@ def test_no_cache_serves_an_erased_commit(api, client, leaked, tmp_path):
     assert served("after") == [False] * 5
 
 
-def test_an_erasure_needs_the_right_to_purge_and_takes_no_grace(api, client, endpoint, run, leaked):
+def test_erasure_needs_the_purge_right_and_refuses_a_grace_period(
+    api, client, endpoint, run, leaked
+):
     with quorepo.Client(endpoint, token=add_user(api, "admin", "team/").token) as other:
         for dry_run in (True, False):
             with pytest.raises(errors.PermissionDenied):
@@ -240,7 +242,7 @@ def test_an_erasure_needs_the_right_to_purge_and_takes_no_grace(api, client, end
     assert client.commits.get(APP, leaked)
 
 
-def test_a_repeated_erasure_finishes_the_work_and_then_takes_nothing_more(
+def test_retried_erasure_finishes_the_work_and_then_drops_nothing_more(
     api, client, work, leaked, monkeypatch, run, endpoint
 ):
     core, request_id = api.under_test.core, str(new_request_uuid())
@@ -272,7 +274,7 @@ def test_a_repeated_erasure_finishes_the_work_and_then_takes_nothing_more(
     assert client.call(request).change.objects_dropped
 
 
-def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
+def test_revisions_of_an_old_timeline_are_valid_only_up_to_the_branch_point(api, client, tag, run):
     tag("old")
     token = next(client.refs.log(APP, page_size=1).pages()).next_token
     begin_timeline(api, 3)
@@ -301,7 +303,7 @@ def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
             next(client.refs.log(APP).pages(PageKey("ref log", APP, b"").token(page)))
 
 
-def test_only_cursors_before_the_branch_point_go_on(api, client, tag):
+def test_cursors_of_an_old_timeline_resume_only_up_to_the_branch_point(api, client, tag):
     _created, old = events(client, 2)
     begin_timeline(api, 3)
     tag("a")
@@ -321,7 +323,7 @@ def test_only_cursors_before_the_branch_point_go_on(api, client, tag):
             events(client, 1, Cursor(LogPosition(index, WHOLE, timeline)).packed())
 
 
-def test_a_cursor_before_a_rename_that_was_cut_is_refused(api, client, tag):
+def test_cursor_before_a_rename_in_truncated_history_is_refused(api, client, tag):
     client.repositories.rename(APP, "team/moved")
     _created, pushed, renamed = events(client, 3)
     node = api.under_test
@@ -343,7 +345,7 @@ def test_a_cursor_before_a_rename_that_was_cut_is_refused(api, client, tag):
 
 
 @pytest.mark.usefixtures("long_ago")
-def test_a_restore_starts_the_default_grace_again(api, client):
+def test_cluster_restore_restarts_the_default_prune_grace_period(api, client):
     begin_timeline(api, 2)
     assert client.cluster.cut_history(datetime.now(UTC)).before is None
     assert not client.repositories.prune(APP).objects_dropped
@@ -351,7 +353,7 @@ def test_a_restore_starts_the_default_grace_again(api, client):
 
 
 @pytest.mark.usefixtures("long_ago")
-def test_every_reader_works_after_a_cut_or_names_it(client, run, monkeypatch):
+def test_reads_after_a_history_truncation_succeed_or_name_the_truncation(client, run, monkeypatch):
     monkeypatch.setattr("quorepo.cluster.state.machine.erasure._ROWS_MAX", 1)
     _created, first, second, third = events(client, 4)
     assert "needs confirmation" in run("cluster cut-history --before now", False)
@@ -376,7 +378,9 @@ def test_every_reader_works_after_a_cut_or_names_it(client, run, monkeypatch):
 
 
 @pytest.mark.usefixtures("long_ago")
-def test_the_leader_cuts_by_its_retention(api, client, monkeypatch):
+def test_leader_truncates_history_past_the_retention_unless_deletions_are_paused(
+    api, client, monkeypatch
+):
     with monkeypatch.context() as patch:
         patch.setattr(api.under_test.core, "condition", CoreCondition(deletion_pause_s=60))
         entries = len(api.under_test.core.commands)

@@ -18,7 +18,7 @@ COMMIT = "git add -A; git commit -qm work; git push -q"
 STEPS = "".join(f"step {number}\n" for number in range(20))
 
 
-def test_the_example_platform(api, work, path):
+def test_example_platform_runs_an_agent_in_a_fork_and_merges_its_work(api, work, path):
     endpoint, url = api.under_test.edge.config.listen.grpc, api.under_test.url(path)
     first = work.commit("first", {"README": "first\n"})
     work.git("push", "--quiet", url, "main", "main:private")
@@ -74,7 +74,9 @@ def example(api, client, work, path, monkeypatch):
     return runpy.run_path(str(EXAMPLE))
 
 
-def test_the_target_keeps_its_rules_and_its_workflow(example, client, path, capsys):
+def test_example_keeps_existing_rules_and_refuses_an_edit_of_the_ci_workflow(
+    example, client, path, capsys
+):
     client.rules.set(path, "*", no_force=True)
     example["protect"](client, path)
     assert [rule.no_force for rule in client.rules.list(path)] == [True, False]
@@ -84,7 +86,9 @@ def test_the_target_keeps_its_rules_and_its_workflow(example, client, path, caps
     assert "'notes' into '.github/ci.yml'" in capsys.readouterr().out
 
 
-def test_the_merge_is_no_editors(example, client, path, work, api):
+def test_example_merge_lacks_editor_rights_and_cannot_change_protected_files(
+    example, client, path, work, api
+):
     example["protect"](client, path)
     run_agent = example["run_agent"]
 

@@ -114,7 +114,7 @@ def test_an_unreached_object_makes_no_short_id_ambiguous(api, client, work, path
         found(client, f"{path}-both", oid[:4])
 
 
-def test_every_call_answers_as_for_a_missing_object(client, source, fork):
+def test_every_call_treats_an_unreachable_object_as_missing(client, source, fork):
     commits, refs, operations = client.commits, client.refs, client.operations
     files = [FileAction("write", "a", b"a")]
     for call in (
@@ -169,7 +169,7 @@ def test_a_forged_page_token_names_no_unreached_commit(api, source, fork):
     assert api.refused(api.commits.ListCommits, request).code == "NOT_FOUND"
 
 
-def test_what_a_ref_once_reached_stays(client, source, fork):
+def test_objects_that_a_forks_ref_once_reached_stay_readable(client, source, fork):
     first, release = source.oid("main"), source.oid("v1")
     assert found(client, fork, source.old, release) == [source.old, release]
     files = [FileAction("write", "a", b"a")]
@@ -189,7 +189,7 @@ def test_what_a_ref_once_reached_stays(client, source, fork):
     client.operations.create_branch(fork, "back", source.middle[:8])
 
 
-def test_a_node_that_knows_nothing_finds_the_first_refs_after_they_moved(client, source, fork):
+def test_forks_initial_tips_are_found_with_a_cold_cache_after_the_refs_moved(client, source, fork):
     client.refs.update(fork, [RefUpdate("refs/heads/main", source.old, expected_oid=None)])
     assert found(client, fork, source.oid("main")) == [source.oid("main")]
 
@@ -213,7 +213,7 @@ def whole(kind, content):
     return oid, pack_of(encode_header(kind, len(content)) + zlib.compress(content))
 
 
-def test_a_push_cannot_name_what_it_does_not_send(client, source, fork):
+def test_push_cannot_reference_an_unreachable_object_without_sending_it(client, source, fork):
     tree, who = source.oid("main^{tree}"), "A <a@example.org> 1 +0000"
     size = int(source.work.git("cat-file", "-s", source.secret).stdout)
     delta = bytes([size & 127 | 128, size >> 7, 1, 0x90, 1])  # the base's first byte
@@ -274,7 +274,9 @@ def short_jobs(api, client, source, path, monkeypatch):
 
 
 @pytest.mark.parametrize("size", [0, 2_000_000], ids=["in memory", "in a file"])
-def test_a_push_leaves_a_long_walk_to_short_jobs(api, client, source, path, short_jobs, size):
+def test_push_splits_a_long_reachability_walk_into_short_jobs(
+    api, client, source, path, short_jobs, size
+):
     padding = encode_header(BLOB, size) + zlib.compress(random.randbytes(size))
 
     def push_entry(name):
@@ -289,7 +291,9 @@ def test_a_push_leaves_a_long_walk_to_short_jobs(api, client, source, path, shor
     assert api.under_test.uploads() == []
 
 
-def test_an_operation_leaves_a_long_walk_to_short_jobs(client, source, path, short_jobs):
+def test_fetch_ref_splits_a_long_reachability_walk_into_short_jobs(
+    client, source, path, short_jobs
+):
     client.operations.fetch_ref(path, "refs/heads/new", "gone", source_repository=f"{SOURCE}-whole")
     assert short_jobs() > 1
     assert client.blobs.file(path, "key", "new").data == b"SECRET\n"
@@ -343,7 +347,7 @@ def test_a_prune_and_a_new_push_leave_no_stale_answer(api, client, source, fork)
     assert found(client, fork, source.parent) == [source.parent]
 
 
-def test_the_ids_of_the_history_that_a_cut_leaves_keep_working(tmp_path, work):
+def test_commits_in_the_history_left_by_a_truncation_stay_readable_by_id(tmp_path, work):
     first, second, third = (work.commit(name) for name in ("first", "second", "third"))
     with (
         serving_api(tmp_path / "data") as api,

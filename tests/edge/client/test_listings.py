@@ -60,7 +60,7 @@ def listing(client: Any, name: str) -> Any:
     return attrgetter(name)(client)(*LISTINGS[name], page_size=2)
 
 
-def test_no_listing_is_missing_here(client: quorepo.Client) -> None:
+def test_every_paged_client_method_is_covered_by_a_test(client: quorepo.Client) -> None:
     paged = {
         f"{part}.{name}"
         for part, service in inspect.getmembers(client)
@@ -77,7 +77,7 @@ def test_no_listing_is_missing_here(client: quorepo.Client) -> None:
 
 
 @pytest.mark.parametrize("name", LISTINGS)
-async def test_another_client_goes_on_with_the_token(
+async def test_another_client_can_resume_a_listing_from_its_page_token(
     client: quorepo.Client, endpoint: str, name: str
 ) -> None:
     first, last = listing(client, name).pages()
@@ -113,7 +113,7 @@ async def test_a_listing_is_an_asynchronous_generator(endpoint: str) -> None:
             await client.commits.files(PATH).athrow(KeyError())
 
 
-def test_nothing_happens_before_a_listing_is_read(client: quorepo.Client, path: str) -> None:
+def test_listing_is_lazy_until_it_is_iterated(client: quorepo.Client, path: str) -> None:
     wrong, early = client.refs.list(path, order="size"), client.refs.list(path)
     client.repositories.create(path)
     assert list(early.pages()) == [Page((), "")]
@@ -121,7 +121,7 @@ def test_nothing_happens_before_a_listing_is_read(client: quorepo.Client, path: 
         next(wrong)
 
 
-def test_pages_keep_their_size_and_tell_of_a_cut(tmp_path: Path) -> None:
+def test_pages_keep_their_size_and_report_truncation(tmp_path: Path) -> None:
     with (
         serving_api(tmp_path / "data", api={"diff_files_max": 210}) as api,
         quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client,

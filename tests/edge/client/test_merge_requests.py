@@ -36,7 +36,7 @@ def refs(api, path):
     return lambda: refs_of(api.under_test.url(path))
 
 
-def test_each_operation_goes_to_a_ref_and_moves_no_branch(client, path, write, refs):
+def test_each_operation_with_to_ref_writes_that_ref_and_moves_no_branch(client, path, write, refs):
     before, calls = refs(), client.operations
     main, topic = before["refs/heads/main"], before["refs/heads/topic"]
     new = [FileAction("write", "new", b"n\n")]
@@ -56,7 +56,7 @@ def test_each_operation_goes_to_a_ref_and_moves_no_branch(client, path, write, r
         assert refs() == {**before, REF: commit.oid}
 
 
-def test_a_ref_gets_a_result_that_needs_no_commit(client, path, write, refs):
+def test_up_to_date_or_fast_forward_merge_still_updates_to_ref(client, path, write, refs):
     base, main = client.commits.get(path, "main~1").oid, refs()["refs/heads/main"]
     first = client.operations.merge(path, "main", base, to_ref=REF)
     assert (first.outcome, refs()[REF]) == ("up_to_date", main)
@@ -65,7 +65,9 @@ def test_a_ref_gets_a_result_that_needs_no_commit(client, path, write, refs):
     assert refs()[REF] == refs()["refs/heads/topic"]
 
 
-def test_a_destination_is_checked_like_any_change_of_that_ref(client, path, write, refs):
+def test_to_ref_is_checked_for_expected_value_name_conflicts_and_validity(
+    client, path, write, refs
+):
     def merge(**options):
         return client.operations.merge(path, "main", "topic", author=ADA, **options)
 
@@ -87,7 +89,7 @@ def test_a_destination_is_checked_like_any_change_of_that_ref(client, path, writ
     assert refs() == before
 
 
-def test_a_ref_that_names_no_commit_is_replaced_but_not_built_on(client, path, write, refs):
+def test_ref_to_a_tag_object_can_be_overwritten_but_not_merged_into(client, path, write, refs):
     client.operations.create_tag(path, "v1", "main", message="one", tagger=ADA)
     on_tag = operation_pb2.MergeRequest(
         repository=path, source=b"topic", destination={"ref": b"refs/tags/v1"}
@@ -100,7 +102,7 @@ def test_a_ref_that_names_no_commit_is_replaced_but_not_built_on(client, path, w
 
 
 @pytest.mark.parametrize("ref", ["refs/heads/kept", "refs/tags/kept"])
-def test_a_branch_loses_commits_and_a_tag_moves_only_if_the_old_value_is_named(
+def test_rewinding_a_branch_or_moving_a_tag_needs_the_expected_old_value(
     client, path, write, refs, ref
 ):
     calls, new = client.operations, [FileAction("write", "new", b"n\n")]
@@ -124,7 +126,7 @@ def test_a_branch_loses_commits_and_a_tag_moves_only_if_the_old_value_is_named(
         old = refs()[ref]
 
 
-def test_a_destination_advances_a_branch_but_no_tag(client, path, write, refs):
+def test_to_ref_advances_an_existing_branch_but_not_a_tag(client, path, write, refs):
     calls, by = client.operations, {"author": ADA, "message": "m"}
     calls.create_tag(path, "v1", "main")
     tagged, new = refs()["refs/tags/v1"], [FileAction("write", "new", b"n\n")]
@@ -253,7 +255,9 @@ def test_a_new_file_stays_in_a_moved_folder_only_on_request(client, path, refs):
 
 
 @pytest.mark.parametrize("operation", ["merge", "cherry-pick", "revert"])
-def test_a_new_file_in_a_moved_folder_is_a_conflict_that_its_side_resolves(client, path, operation):
+def test_new_file_in_a_moved_folder_is_a_conflict_resolved_by_choosing_its_side(
+    client, path, operation
+):
     move_a_folder(client, path)
     calls, source, side, places = client.operations, "topic", "theirs", ("new/2.sql", "old/2.sql")
     if operation == "revert":  # moves the folder back
@@ -272,7 +276,9 @@ def test_a_new_file_in_a_moved_folder_is_a_conflict_that_its_side_resolves(clien
         client.blobs.file(path, places[1], "main")
 
 
-def test_the_merge_command_names_both_paths_and_its_option(client, endpoint, path, tmp_path):
+def test_merge_command_names_both_paths_of_a_folder_move_conflict_and_the_flag(
+    client, endpoint, path, tmp_path
+):
     move_a_folder(client, path)
     run, merge = runner(tmp_path, endpoint), ("merge", path, "main", "--from", "topic")
     told = run(*merge, "--author", "Ada <a@b.c>").stderr

@@ -88,7 +88,7 @@ def test_every_pushed_date_can_be_read(api, client, endpoint, path, tmp_path):
     client.operations.merge(path, "other", tip, author=ADA)
 
 
-def test_a_date_is_written_or_refused_by_name(api, client, path, tmp_path):
+def test_commit_date_is_stored_or_refused_with_the_reason(api, client, path, tmp_path):
     def commit(time):
         author = Signature("Ada", "ada@example.org", time)
         files = [FileAction("write", "a.txt", str(time).encode())]

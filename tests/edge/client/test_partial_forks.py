@@ -108,14 +108,16 @@ def test_the_patterns_choose_refs_and_head(
 
 @both
 @pytest.mark.parametrize("only", ["mian", "no/*", ["main", "mian"], "refs/keep/one", "refs/keep/*"])
-def test_no_match_is_refused(client, source, path, separate, only):
+def test_fork_is_refused_if_no_ref_matches_its_patterns(client, source, path, separate, only):
     with pytest.raises(errors.NotFound, match=f"no ref of '{SOURCE}' matches"):
         client.repositories.fork(SOURCE, path, only=only, separate=separate)
     assert not client.repositories.exists(path)
 
 
 @both
-def test_no_door_shows_the_other_refs(api, client, source, team, tmp_path, separate):
+def test_git_and_web_pages_do_not_expose_refs_left_out_of_a_fork(
+    api, client, source, team, tmp_path, separate
+):
     path, node = f"{team}/app", api.under_test
     _, minted = client.repositories.fork_with_token(
         SOURCE, path, only="main", separate=separate, write=True, refs="agent/*"
@@ -139,7 +141,7 @@ def test_a_fork_of_some_refs_shares_the_packs(api, client, source, path):
 
 
 @pytest.mark.parametrize("only", [["main", "v1"], None])
-def test_a_separate_fork_holds_nothing_else(api, client, source, path, only):
+def test_separate_fork_stores_only_objects_reachable_from_its_refs(api, client, source, path, only):
     text, base = source.work.git("rev-parse", "main:text", "secret:text").stdout.split()
     source_id = client.repositories.get(SOURCE).repository_id
     assert stored(api, source_id)[text] == [base]
@@ -155,7 +157,9 @@ def test_a_separate_fork_holds_nothing_else(api, client, source, path, only):
 
 @both
 @pytest.mark.parametrize("has_end", [False, True])
-def test_a_repeat_gets_its_answer_after_the_ref_is_gone(api, client, work, team, separate, has_end):
+def test_retried_fork_gets_its_result_after_the_source_ref_is_deleted(
+    api, client, work, team, separate, has_end
+):
     work.commit("first")
     work.git("push", "--quiet", api.under_test.url(f"{team}/app"), "main", "main:topic")
     options = {"only": "topic", "separate": separate, "request_id": str(uuid.uuid4())}
@@ -182,7 +186,7 @@ def test_rules_and_limited_tokens_check_only_the_chosen_refs(api, client, source
             own.repositories.fork(SOURCE, path, only="main", separate=separate)
 
 
-def test_a_separate_fork_may_take_several_entries(api, client, source, path, monkeypatch):
+def test_separate_fork_can_span_several_log_entries(api, client, source, path, monkeypatch):
     monkeypatch.setattr(
         EntryLimit, "parts", lambda _room, changes: [[change] for change in changes]
     )

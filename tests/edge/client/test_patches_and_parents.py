@@ -53,7 +53,7 @@ def work(api, app, tmp_path):
     return work
 
 
-def test_mails_give_the_commits_of_git_am_in_one_change_once(client, app, work):
+def test_mailbox_gives_the_commits_of_git_am_in_one_idempotent_ref_update(client, app, work):
     base, request_id = work.head(), str(new_request_uuid())
     work.commit("second", {"README": "hello\nworld\n"})
     work.commit("third", {"large": random.Random(1).randbytes(300_000)})
@@ -79,7 +79,7 @@ def test_a_mail_that_does_not_apply_refuses_all_mails(client, app, work):
     assert (refused.value.code, client.commits.get(app).oid) == ("FAILED_PRECONDITION", base)
 
 
-def test_a_diff_goes_to_any_ref_and_passes_the_gate(client, app, work):
+def test_diff_can_be_applied_to_any_ref_and_is_checked_against_the_rules(client, app, work):
     base, ref = work.head(), "refs/merge-requests/1/head"
     work.commit("second", {"README": "bye\n"})
     diff = work.git("diff", base).stdout
@@ -113,7 +113,7 @@ def test_a_notes_ref_is_started_and_continued(client, app, work, branch):
     assert client.commits.get(app).oid == noted
 
 
-def test_a_patch_needs_its_lfs_files_and_the_yes_of_a_callback(api, client, app, work):
+def test_patch_needs_its_lfs_files_and_the_callbacks_approval(api, client, app, work):
     base, lfs = work.head(), Lfs(api.under_test.address, app)
     work.commit("second", {"art.bin": pointer(b"art")})
     diff = work.git("diff", base).stdout
@@ -135,7 +135,7 @@ def test_a_patch_needs_its_lfs_files_and_the_yes_of_a_callback(api, client, app,
         assert apply() in str(hook.asked[-1])
 
 
-def test_given_parents(client, app, work):
+def test_commit_gets_the_given_parents_and_invalid_parents_are_refused(client, app, work):
     def commit(branch, parents, *names, **options):
         actions = [FileAction("create", name, b"") for name in names]
         client.operations.commit_files(app, branch, actions, parents=parents, **BY_ANN, **options)

@@ -59,7 +59,7 @@ def test_a_column_counts_bytes(client, regular_expression):
 
 
 @pytest.mark.parametrize("pattern", [r"\AGröße", r"Größe\Z", r"Größe(?!\s)"])
-def test_an_expression_sees_each_line_alone(client, pattern):
+def test_regular_expression_is_matched_line_by_line(client, pattern):
     (match,) = client.commits.search(PATH, pattern, regular_expression=True).matches
     assert match.line_number == 3
 

@@ -36,7 +36,9 @@ def crossed(api, work, path):
 
 
 @pytest.mark.parametrize("method", ["patches", "counted_changes", "changes"])
-def test_the_client_logs_the_warning_or_hands_it_over(client, crossed, caplog, method):
+def test_client_logs_the_merge_base_warning_or_passes_it_to_on_warning(
+    client, crossed, caplog, method
+):
     def read(head, **options):
         diff = getattr(client.diffs, method)
         return list(diff(crossed, "main", head, from_merge_base=True, **options))
@@ -53,7 +55,9 @@ def test_the_client_logs_the_warning_or_hands_it_over(client, crossed, caplog, m
     assert caplog.text.count(WARNING) == 1
 
 
-async def test_the_other_forms_have_the_warning(client, crossed, endpoint):
+async def test_stats_generic_call_and_asyncio_listing_carry_the_merge_base_warning(
+    client, crossed, endpoint
+):
     stats = client.diffs.stats(crossed, "main", "topic", from_merge_base=True)
     (warning,) = stats.warnings
     assert stats.base_oid in warning

@@ -55,7 +55,7 @@ def events(client, count, cursor=b""):
     return list(itertools.islice(stream, count))
 
 
-def test_a_watcher_resumes_after_every_message(client, monkeypatch):
+def test_watch_resumes_from_every_cursor_inside_a_batched_log_entry(client, monkeypatch):
     monkeypatch.setattr(event_stream, "PAGE", 2)
     monkeypatch.setattr(event_stream, "_CHANGES_PER_MESSAGE", 2)
     seen = events(client, 8)
@@ -67,7 +67,7 @@ def test_a_watcher_resumes_after_every_message(client, monkeypatch):
     assert seen[5].cursor == Cursor(LogPosition(seen[2].index)).packed()
 
 
-def test_the_audit_pages_through_an_entry(client, monkeypatch):
+def test_audit_pages_cover_every_transaction_of_a_batched_log_entry(client, monkeypatch):
     monkeypatch.setattr(history, "_BATCH_ROWS", 2)
     for size in (1, 2, 100):
         pages = client.audit.pages(APP, kinds=["change"], page_size=size)
@@ -75,7 +75,7 @@ def test_the_audit_pages_through_an_entry(client, monkeypatch):
         assert users == ["admin", *WORDS]
 
 
-def test_a_kept_answer_has_its_own_actor(node):
+def test_each_transaction_of_a_batched_log_entry_stores_its_own_actor(node):
     for member in node.core.commands[-1].shared_entry.members:
         asked = member.command.request_id
         kept = node.edge.replica.states.reader(1).read(

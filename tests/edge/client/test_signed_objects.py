@@ -91,7 +91,7 @@ async def test_a_tag_is_read_and_verified(endpoint: str, signer: Signer) -> None
 
 @pytest.mark.parametrize(("kind", "name"), [("commit", "main"), ("tag", "v1")])
 @pytest.mark.parametrize("is_signature", [True, False])
-def test_an_added_header_spoils_the_signature_where_git_says_so(
+def test_added_header_invalidates_the_signature_exactly_when_git_says_so(
     client: quorepo.Client, signer: Signer, kind: str, name: str, is_signature: bool
 ) -> None:
     of_other_format = "gpgsig" if signer.path.endswith("256") else "gpgsig-sha256"
@@ -103,14 +103,16 @@ def test_an_added_header_spoils_the_signature_where_git_says_so(
 
 
 @pytest.mark.parametrize(("kind", "name"), [("commit", "main~1"), ("tag", "outer")])
-def test_an_unsigned_object_comes_whole(
+def test_signed_bytes_of_an_unsigned_object_are_its_whole_content(
     client: quorepo.Client, signer: Signer, kind: str, name: str
 ) -> None:
     signed = getattr(client, f"{kind}s").signed_bytes(signer.path, name)
     assert (signed.payload.decode(), signed.signature) == (signer.out("cat-file", kind, name), b"")
 
 
-def test_tags_of_every_sort(client: quorepo.Client, signer: Signer) -> None:
+def test_nested_and_blob_tags_are_read_and_lightweight_tags_are_refused(
+    client: quorepo.Client, signer: Signer
+) -> None:
     tags, path = client.tags, signer.path
     outer = tags.get(path, "refs/tags/outer")
     assert (outer.target_type, outer.target_oid) == ("tag", tags.get(path, "v1").oid)

@@ -68,13 +68,13 @@ def refusal(client, path, target, source, **options):
         (FileAction("write", ".gitattributes", b"empty working-tree-encoding"), "without a value"),
     ],
 )
-def test_what_would_break_a_clone_is_refused(commit, action, words):
+def test_file_action_that_would_break_a_clone_is_refused(commit, action, words):
     with pytest.raises(errors.ApiError, match=words) as refused:
         commit(action)
     assert refused.value.conclusion == "rejected"
 
 
-def test_what_is_just_allowed_is_checked_out(api, path, commit, tmp_path):
+def test_longest_allowed_file_name_and_link_target_can_be_checked_out(api, path, commit, tmp_path):
     commit(
         FileAction("write", "link", b"a" * 4095, LINK),
         FileAction("move", "moved", previous_path="link"),
@@ -98,7 +98,9 @@ def test_the_command_needs_a_mode_for_a_link(endpoint, client, path, commit, tmp
         assert (entry.mode, client.blobs.file(path, "link").data) == stored
 
 
-def test_no_merge_brings_in_a_broken_link_and_a_commit_mends_it(api, client, path, commit, work):
+def test_merge_of_a_broken_symlink_is_refused_until_a_commit_removes_it(
+    api, client, path, commit, work
+):
     empty, calls = work.git("rev-parse", "HEAD:empty").stdout.strip(), client.operations
     work.git("update-index", "--add", "--cacheinfo", f"120000,{empty},bad")
     work.git("update-index", "--add", "--cacheinfo", f"160000,{work.head()},module")
@@ -127,14 +129,14 @@ def test_unrelated_histories_are_merged_only_when_allowed(api, client, path, wor
     assert client.commits.get(path).tree_oid == work.git("rev-parse", "HEAD^{tree}").stdout.strip()
 
 
-def test_a_check_means_the_branch_although_a_tag_has_its_name(client, path, commit):
+def test_merge_check_uses_the_branch_when_a_tag_has_the_same_name(client, path, commit):
     commit(FileAction("write", "a", b"a"), branch="topic")
     client.operations.create_tag(path, "main", "topic")
     assert refusal(client, path, "main", "topic") == ""  # a fast-forward
     assert refusal(client, path, "main", "topic") == ""  # up to date
 
 
-def test_a_check_sees_what_fsck_would_refuse(client, path, commit):
+def test_merge_check_reports_a_result_that_fsck_would_refuse(client, path, commit):
     """Each side is harmless, but the merge puts the command into the submodule's section."""
     base = '[submodule "s"]\npath = s\n[other]\n#1\n#2\n#3\n#4\n'
     commit(FileAction("write", ".gitmodules", base.encode()))
@@ -195,7 +197,7 @@ def test_every_write_warns_of_paths_that_collide(client, path, commit):
     assert (len(many), many[-1][:3]) == (6, "45 ")
 
 
-def test_a_commit_at_which_git_would_stop_gets_a_warning(client, path, commit):
+def test_empty_commit_or_empty_message_gives_a_warning(client, path, commit):
     calls, files = client.operations, [FileAction("write", "a", b"")]
     made = calls.commit_files(path, "topic", files, start="main", message="", author=ADA)
     assert "message is empty" in made.warnings[0]

@@ -152,21 +152,23 @@ async def test_an_applied_command_gives_its_result(socket_path: Path) -> None:
     assert result.path.repository_id == "b"
 
 
-async def test_not_applied_is_certain_and_unavailable(socket_path: Path) -> None:
+async def test_proposal_without_a_leader_raises_unavailable_without_a_retry(
+    socket_path: Path,
+) -> None:
     core, error = await propose(socket_path, NO_LEADER)
     assert type(error) is Unavailable
     assert "no leader" in str(error)
     assert len(core.proposals) == 1
 
 
-async def test_an_unknown_outcome_is_asked_again_with_the_same_request(socket_path: Path) -> None:
+async def test_unknown_outcome_is_retried_with_the_same_request_id(socket_path: Path) -> None:
     unknown = core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_UNKNOWN, reason="timeout")
     core, result = await propose(socket_path, unknown, APPLIED)
     assert result.path.path == "a"
     assert {p.request_id for p in core.proposals} == {COMMAND.request_id}
 
 
-async def test_after_an_unknown_attempt_nothing_is_certainly_not_applied(
+async def test_outcome_stays_unknown_if_the_retry_finds_no_leader(
     socket_path: Path,
 ) -> None:
     unknown = core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_UNKNOWN, reason="timeout")
@@ -181,7 +183,7 @@ async def test_a_core_that_does_not_answer_leaves_the_outcome_unknown(socket_pat
     assert type(error) is OutcomeUnknown
 
 
-async def test_a_core_that_is_not_there_certainly_applied_nothing(socket_path: Path) -> None:
+async def test_stopped_core_raises_unavailable_not_unknown_outcome(socket_path: Path) -> None:
     client = CoreClient(socket_path)
     with pytest.raises(Unavailable, match="core is not running"):
         await client.propose(1, COMMAND, 0.3)
@@ -190,7 +192,7 @@ async def test_a_core_that_is_not_there_certainly_applied_nothing(socket_path: P
     await client.close()
 
 
-async def test_a_core_that_comes_back_within_the_deadline_is_asked(socket_path: Path) -> None:
+async def test_proposal_succeeds_if_the_core_starts_within_the_deadline(socket_path: Path) -> None:
     client = CoreClient(socket_path)
     pending = asyncio.create_task(client.propose(1, COMMAND, 10.0))
     await asyncio.sleep(0.2)
@@ -200,7 +202,7 @@ async def test_a_core_that_comes_back_within_the_deadline_is_asked(socket_path: 
     await client.close()
 
 
-async def test_a_core_that_restarts_midway_is_asked_again(socket_path: Path) -> None:
+async def test_proposal_is_retried_if_the_core_restarts_midway(socket_path: Path) -> None:
     first, second = ScriptedCore("hang"), ScriptedCore(APPLIED)
     client = CoreClient(socket_path)
     async with serving(first, socket_path):
@@ -224,7 +226,7 @@ async def test_a_core_that_restarts_midway_is_asked_again(socket_path: Path) -> 
         (log_pb2.REJECTION_REASON_REQUEST_EXPIRED, RequestExpired),
     ],
 )
-async def test_a_rejection_is_the_error_it_stands_for(
+async def test_rejection_reason_maps_to_its_error_class(
     socket_path: Path, reason: Any, error: type[QuorepoError]
 ) -> None:
     rejected = core_pb2.ProposeResponse(
@@ -236,7 +238,7 @@ async def test_a_rejection_is_the_error_it_stands_for(
     assert "because" in str(raised)
 
 
-async def test_a_command_too_large_for_the_log_is_a_limit(socket_path: Path) -> None:
+async def test_command_too_large_for_the_log_raises_limit_exceeded(socket_path: Path) -> None:
     too_large = _response(WriteOutcome(Outcome.NOT_APPLIED, reason="too-large"))
     _core, error = await propose(socket_path, too_large)
     assert type(error) is LimitExceeded
@@ -244,14 +246,16 @@ async def test_a_command_too_large_for_the_log_is_a_limit(socket_path: Path) -> 
 
 @pytest.mark.parametrize("text", ["level: any words", "refused: any words", "any words"])
 @pytest.mark.parametrize(("needs_level", "kind"), [(True, MembersTooOld), (False, Unavailable)])
-async def test_the_words_of_the_core_do_not_choose_the_error(socket_path, text, needs_level, kind):
+async def test_error_class_does_not_depend_on_the_cores_message_text(
+    socket_path, text, needs_level, kind
+):
     answer = WriteOutcome(Outcome.NOT_APPLIED, reason=text, needs_level=needs_level)
     _core, error = await propose(socket_path, _response(answer), timeout_s=30)
     assert type(error) is kind
     assert error.message.startswith(text)
 
 
-async def test_a_refusal_keeps_its_next_step(socket_path):
+async def test_cores_refusal_keeps_its_message_and_next_step_hint(socket_path):
     async with serving(ScriptedCore(), socket_path):
         client = CoreClient(socket_path)
         with pytest.raises(InvalidArgument) as refused:
@@ -261,7 +265,9 @@ async def test_a_refusal_keeps_its_next_step(socket_path):
     assert refused.value.next_step == "take näme; or another"
 
 
-async def test_the_other_calls_pass_through(socket_path: Path) -> None:
+async def test_read_index_replicate_pack_status_and_metrics_return_the_cores_response(
+    socket_path: Path,
+) -> None:
     async with serving(ScriptedCore(APPLIED), socket_path):
         client = CoreClient(socket_path)
         assert (await client.read_index([0, 1], 1.0))[1].index == 7
@@ -296,7 +302,7 @@ async def propose_together(
             await client.close()
 
 
-async def test_commands_of_one_moment_share_a_call_and_keep_their_answers(
+async def test_concurrent_commands_share_one_call_and_get_their_own_results(
     socket_path: Path,
 ) -> None:
     answers = [
@@ -312,7 +318,7 @@ async def test_commands_of_one_moment_share_a_call_and_keep_their_answers(
     assert core.shared == [20]
 
 
-async def test_a_refused_command_fails_alone(socket_path: Path) -> None:
+async def test_refused_command_does_not_fail_the_rest_of_its_batch(socket_path: Path) -> None:
     invalid = moving(1)
     invalid.request_id = b""
     core = ScriptedCore(NO_LEADER, APPLIED)
@@ -320,7 +326,7 @@ async def test_a_refused_command_fails_alone(socket_path: Path) -> None:
     assert [type(result) for result in results] == [Unavailable, InvalidArgument, log_pb2.Result]
 
 
-async def test_a_broken_call_leaves_each_of_its_commands_in_doubt_until_asked_again(
+async def test_every_command_of_a_failed_batch_call_is_retried(
     socket_path: Path,
 ) -> None:
     core = ScriptedCore(grpc.StatusCode.INTERNAL, NO_LEADER, APPLIED)

@@ -73,7 +73,7 @@ def get(server: EdgeUnderTest, target: str) -> Answer:
     return request(server, "GET", target, authorized=False)
 
 
-def test_head_gets_no_body(server: EdgeUnderTest, pushed: WorkTree) -> None:
+def test_head_request_for_a_bundle_gets_no_body(server: EdgeUnderTest, pushed: WorkTree) -> None:
     target, (host, port) = url_of(ask(server, "bundles/app")), server.address.split(":")
     with socket.create_connection((host, int(port))) as tcp, tcp.makefile("rb") as answer:
         tcp.sendall(f"HEAD {target} HTTP/1.0\r\n\r\n".encode())
@@ -81,7 +81,7 @@ def test_head_gets_no_body(server: EdgeUnderTest, pushed: WorkTree) -> None:
     assert (head.split()[1], body) == (b"200", b"")
 
 
-def test_the_command_is_advertised_and_answers_a_list_of_one(
+def test_bundle_uri_is_advertised_and_returns_a_bundle_list(
     server: EdgeUnderTest, pushed: WorkTree
 ) -> None:
     headers = {"Git-Protocol": "version=2"}
@@ -163,7 +163,7 @@ def test_sha256_repositories_have_bundles_of_version_3(
 
 
 @pytest.mark.parametrize("change", ["signature", "expires", "digest", "path", "missing"])
-def test_a_url_that_was_not_given_is_refused(
+def test_tampered_or_unsigned_bundle_url_is_refused(
     server: EdgeUnderTest, pushed: WorkTree, change: str
 ) -> None:
     uri = url_of(ask(server, "bundles/app"))
@@ -183,7 +183,7 @@ def test_a_url_that_was_not_given_is_refused(
     assert b"PACK" not in answer.body
 
 
-def test_whether_there_is_a_repository_is_told_to_nobody(
+def test_unsigned_bundle_url_does_not_reveal_whether_the_repository_exists(
     server: EdgeUnderTest, pushed: WorkTree
 ) -> None:
     for query in ("", "?expires=9999999999", "?expires=9999999999&signature=x"):
@@ -195,7 +195,7 @@ def test_whether_there_is_a_repository_is_told_to_nobody(
         assert there.status == 403
 
 
-def test_a_url_ends(server: EdgeUnderTest, pushed: WorkTree) -> None:
+def test_expired_bundle_url_is_refused(server: EdgeUnderTest, pushed: WorkTree) -> None:
     uri = url_of(ask(server, "bundles/app"))
     usual = server.edge.base.clock.now_ms
     late_ms = usual() + int(server.edge.config.limits.bundle_url_s * 1000) + 2000
@@ -208,7 +208,9 @@ def test_a_url_ends(server: EdgeUnderTest, pushed: WorkTree) -> None:
     assert b"this bundle URL has expired" in answer.body
 
 
-def test_what_a_reader_may_not_see_is_in_no_bundle(server: EdgeUnderTest, tmp_path: Path) -> None:
+def test_bundle_is_withdrawn_once_it_holds_commits_that_no_visible_ref_reaches(
+    server: EdgeUnderTest, tmp_path: Path
+) -> None:
     """The pack holds what only a hidden ref reaches: it is not offered."""
     work = grown(tmp_path / "work")
     work.git("push", "--quiet", server.url("bundles/hidden"), "main")
@@ -237,14 +239,16 @@ def test_a_clone_at_a_former_path_gets_the_bundle(server: EdgeUnderTest, pushed:
     assert get(server, url_of(ask(server, old), old)).status == 200
 
 
-def test_arguments_and_small_repositories(server: EdgeUnderTest, work: WorkTree) -> None:
+def test_small_repository_has_no_bundle_and_unknown_arguments_are_refused(
+    server: EdgeUnderTest, work: WorkTree
+) -> None:
     work.commit("small")
     work.git("push", "--quiet", server.url("bundles/small"), "main")
     assert ask(server, "bundles/small").body == b"0000", "nothing is worth a bundle"
     assert b"bundle-uri: unexpected argument: 'what'" in ask(server, "bundles/small", "what").body
 
 
-def test_it_can_be_switched_off(tmp_path: Path, work: WorkTree) -> None:
+def test_bundle_uri_can_be_disabled(tmp_path: Path, work: WorkTree) -> None:
     with running_edge(edge_config(tmp_path / "data", git={"bundle_uri": False})) as server:
         work.commit("first")
         work.git("push", "--quiet", server.url("off"), "main")

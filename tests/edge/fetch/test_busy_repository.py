@@ -145,7 +145,7 @@ def test_pushes_to_other_branches_cause_no_new_build(busy, lines):
 
 
 @pytest.mark.parametrize("hidden", [False, True], ids=["deleted", "hidden"])
-def test_a_kept_answer_is_refused_to_a_later_reader(api, busy, client, hidden):
+def test_cached_pack_of_a_deleted_branch_is_refused_to_a_later_reader(api, busy, client, hidden):
     assert busy.fetch("side", "deepen 1")
     if hidden:
         side = busy.git("rev-parse", "side")
@@ -156,7 +156,7 @@ def test_a_kept_answer_is_refused_to_a_later_reader(api, busy, client, hidden):
     assert b"not our ref" in busy.ask("side", "deepen 1").body
 
 
-def test_a_visible_want_brings_no_deleted_one_along(api, busy):
+def test_want_of_a_deleted_commit_is_refused_even_beside_a_visible_want(api, busy):
     busy.derive()  # with a commit graph, a short walk from the tips checks the wants
     busy.push(":side")
     busy.token = add_user(api, "read", busy.path).token
@@ -164,13 +164,13 @@ def test_a_visible_want_brings_no_deleted_one_along(api, busy):
     assert b"not our ref" in busy.ask("main~1", f"want {deleted}").body
 
 
-def test_a_fork_gets_no_kept_answer_of_its_source(busy, client):
+def test_fork_is_not_served_its_sources_cached_pack(busy, client):
     assert busy.fetch("side", "deepen 1")
     client.repositories.fork(busy.path, f"{busy.path}-fork", only="refs/heads/main")
     assert b"not our ref" in busy.ask("side", "deepen 1", path=f"{busy.path}-fork").body
 
 
-def test_tags_come_along_while_they_exist(busy):
+def test_annotated_tag_is_included_in_a_fetch_only_while_it_exists(busy):
     without = busy.fetch("main", "deepen 1")
     busy.git("tag", "-m", "new", "v1", "main")
     busy.push("v1")
@@ -179,14 +179,14 @@ def test_tags_come_along_while_they_exist(busy):
     assert busy.fetch("main", "deepen 1") == without
 
 
-def test_an_answer_with_more_than_its_wants_ends_with_a_force_push(busy):
+def test_cached_pack_with_extra_objects_is_dropped_after_a_force_push(busy):
     """Without the table of changes, a clone of `main` gets the whole pack."""
     assert busy.fetch("main") == busy.reached("side")
     busy.push("main:side")
     assert busy.fetch("main") == busy.reached("main")
 
 
-def test_nor_does_a_later_client_share_its_build(busy):
+def test_clone_after_a_branch_deletion_gets_none_of_it_from_a_running_pack_build(busy):
     builds = busy.server.edge.replica.fetch_cache._builds
     busy.may_build.clear()
     with ThreadPoolExecutor(2) as pool:
@@ -202,7 +202,7 @@ def test_nor_does_a_later_client_share_its_build(busy):
         assert late.result() == busy.reached("main")
 
 
-def test_a_clone_leaves_a_deleted_branch_out_of_the_stored_pack(busy):
+def test_clone_reuses_the_stored_pack_but_omits_a_deleted_branch(busy):
     busy.derive()
     busy.push(":side")
     assert busy.fetch("main") == busy.reached("main")
@@ -211,7 +211,7 @@ def test_a_clone_leaves_a_deleted_branch_out_of_the_stored_pack(busy):
     assert stored > built.pack_bytes / 2, "most of it is not even copied"
 
 
-def test_a_later_commit_takes_from_the_deleted_branch_what_it_needs(busy):
+def test_fetch_includes_objects_that_a_new_commit_shares_with_a_deleted_branch(busy):
     busy.derive()
     squashed = busy.git("commit-tree", "-m", "squashed", "-p", "main", "side~1^{tree}")
     busy.push(f"{squashed}:refs/heads/main")
@@ -219,7 +219,7 @@ def test_a_later_commit_takes_from_the_deleted_branch_what_it_needs(busy):
     assert busy.fetch(squashed) == busy.reached(squashed)
 
 
-def test_an_answer_is_built_again_after_a_prune(busy, client):
+def test_cached_pack_is_rebuilt_after_a_prune(busy, client):
     busy.derive()
     busy.push(":side")
     assert busy.fetch("main") == busy.reached("main")
@@ -230,7 +230,7 @@ def test_an_answer_is_built_again_after_a_prune(busy, client):
     assert busy.builds[0].packs.isdisjoint(busy.builds[1].packs)
 
 
-def test_the_bundle_outlasts_a_deleted_branch_and_takes_ranges(busy):
+def test_bundle_gets_a_new_url_after_a_branch_deletion_and_serves_ranges(busy):
     def get(url, span=None):
         headers = {"Range": f"bytes={span}"} if span else {}
         return request(busy.server, "GET", url, headers=headers, authorized=False)

@@ -47,7 +47,9 @@ def test_a_damaged_cached_answer_is_built_again(server, work, path, tmp_path, mo
 
 
 @pytest.mark.parametrize("files", [1, 300], ids=["checked before", "checked later"])
-def test_a_sent_pack_is_reported_and_its_answers_expire(server, work, path, tmp_path, files):
+def test_damaged_pack_sent_to_a_client_is_reported_and_clones_work_after_repair(
+    server, work, path, tmp_path, files
+):
     layout = server.edge.replica.states.layout(1)
     others = set(layout.repositories.rglob("*.pack"))
     work.commit("first", {f"{n}": os.urandom(200_000 // files) for n in range(files)})
@@ -70,7 +72,9 @@ def test_a_sent_pack_is_reported_and_its_answers_expire(server, work, path, tmp_
 
 
 @pytest.mark.parametrize(("keys", "mib_max"), [(1, 12), (1000, 28)], ids=["one file", "many"])
-async def test_a_flood_of_requests_stays_within_the_budget(tmp_path, monkeypatch, keys, mib_max):
+async def test_flood_of_requests_stays_within_the_hashing_budget(
+    tmp_path, monkeypatch, keys, mib_max
+):
     content = bytes(4 * MIB)
     file = StoredFile(tmp_path / "file", len(content), hashlib.sha256(content).digest())
     file.path.write_bytes(content)

@@ -38,7 +38,7 @@ def run(coroutine: Coroutine[Any, Any, None]) -> None:
     asyncio.run(asyncio.wait_for(coroutine, PATIENCE_S))
 
 
-def test_a_call_is_made_once_for_all_who_wait_for_it() -> None:
+def test_concurrent_waiters_share_one_call() -> None:
     calls: SharedCalls[int] = SharedCalls()
     go = asyncio.Event()
     made: list[int] = []
@@ -93,7 +93,7 @@ def test_a_call_that_nobody_waits_for_is_cancelled_and_made_again_later() -> Non
     run(scenario())
 
 
-def test_a_failure_is_told_to_all_and_not_kept() -> None:
+def test_shared_calls_failure_reaches_all_waiters_and_is_not_cached() -> None:
     calls: SharedCalls[int] = SharedCalls()
 
     async def broken(_notify: Notify) -> int:
@@ -136,7 +136,7 @@ def result_of(path: Path, size: int, sealed: bool = True) -> BuiltPack:
     return BuiltPack(size, 1, ((path, 0, size),), sealed)
 
 
-def test_the_least_recently_used_answer_makes_space(tmp_path: Path) -> None:
+def test_least_recently_used_pack_is_evicted(tmp_path: Path) -> None:
     cache = FetchCache(files_in(tmp_path), 250)
     built: list[int] = []
 
@@ -154,7 +154,7 @@ def test_the_least_recently_used_answer_makes_space(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bytes_max", [0, 99])
-def test_an_answer_larger_than_the_limit_lives_as_long_as_it_is_sent(
+def test_pack_larger_than_the_cache_is_kept_only_while_it_is_sent(
     tmp_path: Path, bytes_max: int
 ) -> None:
     cache = FetchCache(files_in(tmp_path), bytes_max)
@@ -190,7 +190,7 @@ def test_all_waiters_get_their_answer_while_a_download_fills_the_cache(
     run(scenario())
 
 
-def test_a_full_disk_is_emptied_of_kept_answers_first(tmp_path: Path) -> None:
+def test_cache_is_emptied_and_the_build_retried_when_the_disk_is_full(tmp_path: Path) -> None:
     cache = FetchCache(files_in(tmp_path), 1000)
     attempts: list[int] = []
 
@@ -309,7 +309,7 @@ def test_frames_carry_every_byte_in_order(
     assert b"".join(frame[1:] for frame in frames) == expected
 
 
-def test_a_stored_pack_that_is_gone_is_told(tmp_path: Path) -> None:
+def test_missing_or_truncated_stored_pack_raises_an_error(tmp_path: Path) -> None:
     async def scenario() -> None:
         gone, sink = tmp_path / "gone", Sink()
         request = FetchRequest(2, (b"x" * 20,), side_band=65520)
@@ -327,7 +327,7 @@ def test_a_stored_pack_that_is_gone_is_told(tmp_path: Path) -> None:
     run(scenario())
 
 
-def test_keys_tell_apart_all_that_matters_and_nothing_else() -> None:
+def test_cache_keys_differ_exactly_when_the_pack_would_differ() -> None:
     a, b, seen = b"a" * 20, b"b" * 20, b"seen"
     plain = FetchRequest(2, (a, b), ofs_delta=True)
     same = FetchRequest(0, (b, a), (b"c" * 20,), ofs_delta=True, agent="git/oxide-1", side_band=999)
@@ -387,7 +387,7 @@ def test_concurrent_identical_clones_are_built_once(
         git("fsck", "--full", "--strict", cwd=target)
 
 
-def test_a_push_makes_old_answers_useless(
+def test_push_invalidates_the_cached_pack(
     server: EdgeUnderTest, work: WorkTree, path: str, counted: list[str], tmp_path: Path
 ) -> None:
     work.commit("first", {"a.txt": "a\n"})
@@ -402,7 +402,7 @@ def test_a_push_makes_old_answers_useless(
     assert counted.count("build_pack") == 2
 
 
-def test_an_answer_whose_file_is_gone_is_made_again(
+def test_cached_pack_whose_file_is_gone_is_rebuilt(
     server: EdgeUnderTest,
     work: WorkTree,
     path: str,
@@ -421,7 +421,7 @@ def test_an_answer_whose_file_is_gone_is_made_again(
 
 
 @pytest.mark.parametrize("when", ["at once", "negotiate", "build_pack"])
-def test_a_fetch_whose_packs_were_replaced_looks_again(
+def test_fetch_retries_if_its_packs_are_replaced_meanwhile(
     server: EdgeUnderTest,
     work: WorkTree,
     path: str,
@@ -454,7 +454,7 @@ def test_a_fetch_whose_packs_were_replaced_looks_again(
     assert git("rev-parse", "HEAD", cwd=target).stdout.strip() == work.head()
 
 
-def test_the_same_request_needs_no_work_and_no_file(
+def test_identical_small_fetch_is_served_from_memory(
     server: EdgeUnderTest, work: WorkTree, path: str, counted: list[str]
 ) -> None:
     work.git("push", server.url(path), f"{work.commit('first')}:refs/heads/main")
@@ -499,7 +499,7 @@ def test_a_fetch_of_one_commit_needs_no_worker(
         git("fsck", "--full", "--strict", cwd=target)
 
 
-def test_a_trailer_is_computed_again_only_after_a_failure(tmp_path: Path) -> None:
+def test_pack_checksum_is_recomputed_only_after_a_failure(tmp_path: Path) -> None:
     async def scenario() -> None:
         file = tmp_path / "pack"
         answer = ResponsePack(24, 1, ((file, 0, 4),), file, 4, SHA1, False)

@@ -146,7 +146,7 @@ class Asker:
 
 @pytest.mark.parametrize("version", [0, 2])
 @pytest.mark.parametrize("seed", [1, 2])
-def test_what_is_said_before_the_pack_is_what_git_says(
+def test_negotiation_responses_match_git_upload_pack(
     server: EdgeUnderTest, tmp_path: Path, seed: int, version: int
 ) -> None:
     source = random_repository(tmp_path / "source", seed, 40, "sha1")
@@ -213,7 +213,7 @@ def held_by(repository: Path, lines: list[str]) -> set[str]:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_what_git_sends_is_sent_unless_the_client_has_it(
+def test_shallow_fetch_sends_every_object_that_git_sends_unless_the_client_has_it(
     server: EdgeUnderTest, tmp_path: Path, seed: int
 ) -> None:
     """For clients whose history ends somewhere, and shall end elsewhere."""

@@ -22,7 +22,7 @@ def fetch(server, path, folder, oid, *options):
 
 
 @pytest.mark.parametrize("version", ["0", "2"])
-def test_a_job_gets_the_commit_that_it_was_queued_for(server, path, amended, tmp_path, version):
+def test_force_pushed_commit_can_still_be_fetched_by_id(server, path, amended, tmp_path, version):
     before, now = amended
     protocol = ("-c", f"protocol.version={version}")
     for number, options in enumerate(((), ("--depth=1",))):

@@ -77,7 +77,7 @@ def test_an_empty_repository_can_be_cloned(
     assert head == "refs/heads/trunk"
 
 
-def test_a_shallow_clone_and_its_deepening(
+def test_shallow_clone_can_be_unshallowed(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     for number in range(5):
@@ -90,7 +90,7 @@ def test_a_shallow_clone_and_its_deepening(
     assert git("rev-list", "--count", "HEAD", cwd=target).stdout.strip() == "5"
 
 
-def test_a_want_that_nobody_knows_is_refused_after_the_read_index(
+def test_unknown_want_is_refused_after_a_read_index_check(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     work.commit("first")
@@ -102,7 +102,7 @@ def test_a_want_that_nobody_knows_is_refused_after_the_read_index(
     assert server.core.read_indexes == before + 1
 
 
-def test_a_want_that_is_known_here_needs_no_leader(
+def test_locally_known_want_is_served_without_a_leader(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     oid = work.commit("first")
@@ -143,7 +143,7 @@ def test_a_client_without_side_band_gets_the_bare_pack(
         (packet(b"command=fetch")[:-3], 2),
     ],
 )
-def test_garbage_is_an_error_in_the_protocol(
+def test_malformed_request_gets_an_err_packet(
     server: EdgeUnderTest, work: WorkTree, path: str, body: bytes, version: int
 ) -> None:
     work.commit("first")
@@ -153,7 +153,7 @@ def test_garbage_is_an_error_in_the_protocol(
     assert answer.body[4:8] == b"ERR "
 
 
-def test_a_failure_while_the_pack_is_built_is_told_in_side_band_3(
+def test_pack_build_failure_is_reported_in_side_band_3(
     server: EdgeUnderTest, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work.commit("first")
@@ -229,7 +229,7 @@ def test_creating_again_with_the_same_request_gives_the_same_repository(
     assert first.repository_id == again.repository_id
 
 
-def test_a_reservation_alone_is_no_repository(
+def test_reserved_path_is_not_visible_as_a_repository(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     """A crash after the first step of a creation."""

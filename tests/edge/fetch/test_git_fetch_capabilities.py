@@ -47,7 +47,7 @@ def cloned(server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_tag_comes_with_the_commits_that_it_names(cloned: Path, version: int) -> None:
+def test_include_tag_sends_a_tag_with_its_commit_without_a_want(cloned: Path, version: int) -> None:
     trace = Trace(version, "fetch", "origin", "main:refs/heads/there", cwd=cloned)
     for capability in ("include-tag", "thin-pack", "ofs-delta"):
         assert capability in trace.all_sent
@@ -58,7 +58,7 @@ def test_a_tag_comes_with_the_commits_that_it_names(cloned: Path, version: int) 
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_quiet_fetch_is_told_nothing(cloned: Path, version: int) -> None:
+def test_quiet_fetch_gets_no_progress_messages(cloned: Path, version: int) -> None:
     trace = Trace(version, "fetch", "--quiet", "origin", cwd=cloned)
     assert "no-progress" in trace.all_sent
     assert "remote: " not in trace.text
@@ -70,7 +70,7 @@ def add_commits_of_its_own(repository: Path) -> None:
         git("commit", "--allow-empty", "--quiet", f"--message=own {number}", cwd=repository)
 
 
-def test_a_client_of_version_0_is_ready_without_a_last_question(cloned: Path) -> None:
+def test_protocol_v0_negotiation_ends_with_ready_and_needs_no_done(cloned: Path) -> None:
     add_commits_of_its_own(cloned)
     trace = Trace(0, "fetch", "origin", cwd=cloned)
     assert "multi_ack_detailed" in trace.all_sent
@@ -79,7 +79,7 @@ def test_a_client_of_version_0_is_ready_without_a_last_question(cloned: Path) ->
     assert "done" not in trace.sent
 
 
-def test_a_client_of_version_2_is_told_that_it_is_ready(cloned: Path) -> None:
+def test_protocol_v2_negotiation_ends_with_ready_and_needs_no_done(cloned: Path) -> None:
     add_commits_of_its_own(cloned)
     trace = Trace(2, "fetch", "origin", cwd=cloned)
     assert "acknowledgments" in trace.heard
@@ -88,7 +88,7 @@ def test_a_client_of_version_2_is_told_that_it_is_ready(cloned: Path) -> None:
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_deepening_counts_from_where_the_client_ends(
+def test_deepen_counts_from_the_clients_shallow_boundary(
     server: EdgeUnderTest, cloned: Path, path: str, tmp_path: Path, version: int
 ) -> None:
     target = tmp_path / f"shallow-{version}"
@@ -103,7 +103,7 @@ def test_deepening_counts_from_where_the_client_ends(
     git("fsck", "--full", "--strict", cwd=target)
 
 
-def test_a_clone_without_trees_gets_them_together(
+def test_treeless_clone_fetches_its_trees_in_one_request(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     """A tree that is asked for by its id comes with those below it, not one by one."""
@@ -148,7 +148,7 @@ def test_deepening_brings_what_changed_and_not_all_files_again(
 
 
 @pytest.mark.parametrize("filtered", [[], ["--filter=blob:none"]])
-def test_a_shallow_clone_that_is_used_again_is_sent_what_it_lacks(
+def test_repeated_depth_1_fetch_sends_only_the_missing_objects(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path, filtered: list[str]
 ) -> None:
     """As build machines do: `git fetch --depth=1` of another commit, time and again."""
@@ -198,7 +198,7 @@ def test_all_branches_are_deepened_whichever_is_fetched(
         ("--filter=object:type=commit", "filter object:type=commit"),
     ],
 )
-def test_what_a_clone_asks_for_is_asked_on_the_wire(
+def test_clone_options_are_sent_on_the_wire_and_the_clone_succeeds(
     server: EdgeUnderTest, work: WorkTree, cloned: Path, path: str, tmp_path: Path,
     option: str, line: str,
 ) -> None:  # fmt: skip

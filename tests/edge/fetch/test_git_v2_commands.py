@@ -54,7 +54,7 @@ def pushed(server: EdgeUnderTest, work: WorkTree, path: str) -> str:
     return oid
 
 
-def test_git_asks_in_bands_and_with_options(
+def test_git_clone_uses_sideband_all_and_server_options(
     server: EdgeUnderTest, pushed: str, path: str, tmp_path: Path
 ) -> None:
     version = ("-c", "protocol.version=2")
@@ -79,7 +79,7 @@ def test_git_waits_for_done_when_it_only_negotiates(
     assert "ready" not in trace
 
 
-def test_a_wanted_ref_is_answered_with_what_it_points_to_by_now(
+def test_want_ref_returns_the_refs_current_value(
     server: EdgeUnderTest, work: WorkTree, pushed: str, path: str
 ) -> None:
     """A ref that moves after ls-refs: the pack is that of the newer value, which is named."""
@@ -91,12 +91,14 @@ def test_a_wanted_ref_is_answered_with_what_it_points_to_by_now(
     assert server.core.read_indexes > before
 
 
-def test_a_wanted_ref_that_is_gone_is_named(server: EdgeUnderTest, pushed: str, path: str) -> None:
+def test_want_ref_of_a_missing_ref_is_refused_with_its_name(
+    server: EdgeUnderTest, pushed: str, path: str
+) -> None:
     answer = post(server, path, v2("fetch", "want-ref refs/heads/gone", "done"))
     assert lines_of(answer.body)[0] == "ERR unknown ref refs/heads/gone"
 
 
-def test_without_a_leader_a_wanted_ref_is_not_guessed(
+def test_want_ref_is_refused_without_a_leader(
     server: EdgeUnderTest, pushed: str, path: str
 ) -> None:
     server.core.has_leader = False
@@ -107,7 +109,7 @@ def test_without_a_leader_a_wanted_ref_is_not_guessed(
     assert lines_of(answer.body)[0].startswith("ERR no leader")
 
 
-def test_a_refusal_in_bands_is_shown_by_git(
+def test_git_shows_a_refusal_sent_with_sideband_all(
     server: EdgeUnderTest, pushed: str, path: str, tmp_path: Path
 ) -> None:
     git("init", "--quiet", str(tmp_path))
@@ -115,7 +117,7 @@ def test_a_refusal_in_bands_is_shown_by_git(
     assert f"remote error: upload-pack: not our ref {'ab' * 20}" in refused.stderr
 
 
-def test_sizes_of_objects_are_told_also_after_their_branch_is_deleted(
+def test_object_info_reports_sizes_even_after_the_branch_is_deleted(
     server: EdgeUnderTest, work: WorkTree, pushed: str, path: str
 ) -> None:
     url = server.url(path)
@@ -140,7 +142,7 @@ def test_sizes_of_objects_are_told_also_after_their_branch_is_deleted(
     assert lines_of(post(server, path, ask).body) == ["type", f"{blob} blob", f"{absent} ", "flush"]
 
 
-def test_git_tells_the_same_of_a_remote_object_as_of_a_local_one(
+def test_remote_object_info_matches_local_cat_file(
     server: EdgeUnderTest, work: WorkTree, pushed: str, path: str
 ) -> None:
     program, url = installed("git-2.56.0/bin/git"), server.url(path)
@@ -170,7 +172,7 @@ def test_git_tells_the_same_of_a_remote_object_as_of_a_local_one(
         (v2("ls-refs", head=("object-format=sha256",)), "ERR mismatched object format"),
     ],
 )
-def test_what_was_not_offered_is_refused_by_name(
+def test_unadvertised_command_or_argument_is_refused_by_name(
     server: EdgeUnderTest, pushed: str, path: str, body: bytes, words: str
 ) -> None:
     answer = post(server, path, body)
@@ -178,7 +180,9 @@ def test_what_was_not_offered_is_refused_by_name(
     assert lines_of(answer.body)[0].startswith(words)
 
 
-def test_what_is_offered_is_what_is_served(server: EdgeUnderTest, pushed: str, path: str) -> None:
+def test_advertisement_lists_exactly_the_supported_capabilities(
+    server: EdgeUnderTest, pushed: str, path: str
+) -> None:
     answer = request(
         server,
         "GET",

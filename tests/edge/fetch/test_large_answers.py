@@ -71,7 +71,7 @@ def noting(monkeypatch, owner, name):
 
 @loops
 @pytest.mark.parametrize(("socket_bytes", "share"), [(100_000, 0), (1 << 20, 1 / 3)])
-def test_the_kernel_sends_what_fits_and_all_arrives(answer, monkeypatch, run, socket_bytes, share):
+def test_pack_sent_with_sendfile_arrives_complete(answer, monkeypatch, run, socket_bytes, share):
     fills = noting(monkeypatch, sendfile, "_fill")
     first, *frames, last = read_all(run(download(answer, socket_bytes)))
     content = answer.file.read_bytes()
@@ -81,7 +81,7 @@ def test_the_kernel_sends_what_fits_and_all_arrives(answer, monkeypatch, run, so
 
 
 @loops
-def test_a_cancel_in_the_middle_of_a_frame_leaves_it_whole(answer, monkeypatch, run):
+def test_cancellation_in_the_middle_of_a_frame_still_completes_the_frame(answer, monkeypatch, run):
     send, of_loop = os.sendfile, threading.current_thread()
 
     def a_little(connection, file, start, _size):
@@ -95,7 +95,7 @@ def test_a_cancel_in_the_middle_of_a_frame_leaves_it_whole(answer, monkeypatch, 
     assert answer.file.read_bytes().startswith(b"".join(frame[1:] for frame in frames))
 
 
-def test_a_file_that_is_too_short_ends_the_answer(answer):
+def test_truncated_pack_file_ends_the_response_with_an_error(answer):
     answer.is_sealed = True
     os.truncate(answer.file, 3_000_000)
     assert uvloop.run(download(answer, ended_by=Unavailable)).endswith(b"\x03end")
@@ -109,7 +109,7 @@ async def test_one_thread_hashes_an_answer_for_all_its_clones(answer, monkeypatc
     assert thread is not threading.current_thread()
 
 
-async def test_a_piece_is_given_only_after_a_thread_has_read_it(answer, monkeypatch):
+async def test_read_ahead_yields_a_piece_only_after_a_thread_has_read_it(answer, monkeypatch):
     reads, given = noting(monkeypatch, os, "sendfile"), 0
     with answer.open() as parts:
         async for piece in read_ahead.read_ahead(answer, parts, 1 << 20):

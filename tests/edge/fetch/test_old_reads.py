@@ -38,7 +38,7 @@ def lost(server, work, path):
 
 
 @pytest.mark.parametrize("version", ["0", "2"])
-def test_a_clone_goes_on_and_says_how_old_it_may_be(server, lost, tmp_path, version):
+def test_clone_without_a_majority_succeeds_and_warns_of_stale_data(server, lost, tmp_path, version):
     options = ("-c", f"protocol.version={version}", "clone", "--quiet", server.url(lost))
     for target in ("one", "two"):  # the second is sent what was kept of the first
         told = git(*options, str(tmp_path / target)).stderr
@@ -60,7 +60,7 @@ def test_a_fetch_warns_even_if_another_process_listed_the_refs(server, lost, wor
 
 
 @needs_openssh
-def test_over_ssh_ls_remote_says_so_too(ssh, lost, tmp_path):
+def test_ls_remote_and_clone_over_ssh_warn_of_stale_data(ssh, lost, tmp_path):
     reader = with_key(ssh.keys["read"])
     listed = git("ls-remote", ssh.url(lost), environment=reader)
     assert "refs/heads/main" in listed.stdout
@@ -120,7 +120,7 @@ def test_a_read_that_waits_is_served_once_the_node_may_serve_old_data(server, lo
     assert request(server, "GET", f"/{lost}/info/refs?service=git-upload-pack").headers["Age"]
 
 
-def test_a_voter_that_hears_its_leader_serves_nothing_old(server, lost, monkeypatch):
+def test_voter_in_contact_with_its_leader_serves_no_stale_data(server, lost, monkeypatch):
     async def during_an_election():
         return True
 
@@ -136,33 +136,33 @@ def test_a_voter_that_hears_its_leader_serves_nothing_old(server, lost, monkeypa
     assert (read.result().status, read.result().headers["Age"]) == (200, None)
 
 
-def test_pushes_stay_refused(server, lost, work):
+def test_pushes_are_refused_without_a_majority(server, lost, work):
     work.commit("second")
     refused = work.git("push", server.url(lost), "main", check=False)
     assert refused.returncode != 0
     assert "no leader could confirm this request" in refused.stderr
 
 
-def test_a_repository_that_is_not_here_may_exist(server, lost):
+def test_unknown_repository_is_not_reported_as_missing_without_a_majority(server, lost):
     """ "does not exist" would have a job make it anew, or a mirror delete it."""
     told = git("ls-remote", server.url(f"{lost}-other"), check=False).stderr
     assert "no majority is there to tell whether it was created since" in told
 
 
-def test_a_commit_that_is_not_here_may_exist(server, lost, work):
+def test_unknown_commit_is_not_reported_as_missing_without_a_majority(server, lost, work):
     url = server.url(lost)
     told = work.git("fetch", url, "1" * 40, check=False).stderr
     assert "no leader could confirm this request" in told
 
 
-def test_a_replica_that_lacks_something_serves_nobody(server, lost):
+def test_incomplete_replica_refuses_stale_reads(server, lost):
     server.core.is_fit = False
     told = git("ls-remote", server.url(lost), check=False)
     assert told.returncode != 0
     assert "no leader could confirm this request" in told.stderr
 
 
-def test_a_load_balancer_for_clones_keeps_the_node(server, lost, monkeypatch):
+def test_readyz_for_upload_pack_stays_ready_without_a_majority(server, lost, monkeypatch):
     monkeypatch.setattr("quorepo.rpc.edge.health.readiness._KEPT_S", -1.0)
 
     def ready(query=""):
@@ -177,5 +177,5 @@ def test_a_load_balancer_for_clones_keeps_the_node(server, lost, monkeypatch):
     ("age_ms", "text"),
     [(0, "1 seconds"), (61_000, "61 seconds"), (120_001, "3 minutes"), (172_800_000, "2 days")],
 )
-def test_an_age_is_rounded_up(age_ms, text):
+def test_age_in_the_stale_data_warning_is_rounded_up(age_ms, text):
     assert age_text(age_ms) == text

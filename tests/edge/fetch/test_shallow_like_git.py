@@ -134,7 +134,7 @@ SEEDS = 30
 @pytest.mark.parametrize(
     "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n != 15)) for n in range(SEEDS)]
 )
-def test_random_fetches_give_what_git_gives_at_its_cost(pair, seed):
+def test_random_shallow_fetches_match_gits_server_in_result_and_cost(pair, seed):
     chance = random.Random(seed)
     history, count = random_history(chance), COMMITS - 10
     filters = chance.choice(
@@ -180,7 +180,9 @@ def test_deepening_takes_nothing_from_a_branch_that_is_not_fetched(pair):
 @pytest.mark.slow
 @pytest.mark.parametrize("pair", [0], indirect=True)
 @pytest.mark.parametrize(("release", "branch"), [("2.12.2", "b0"), ("2.56.0", "b2")])
-def test_before_protocol_2_gits_server_shortens_that_branch_too(pair, release, branch, monkeypatch):
+def test_protocol_v0_deepen_drops_the_same_commits_as_gits_server(
+    pair, release, branch, monkeypatch
+):
     """The boundary comes before the haves. A newer git deepens only the fetched branches."""
     pair.publish([("b1", []), ("b1", [0]), ("b2", [1]), ("b0", []), ("b0", [3])])
     pair.fetch("b1")

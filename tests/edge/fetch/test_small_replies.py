@@ -56,7 +56,7 @@ def test_a_node_keeps_replies_only_as_configured(
         assert bool(server.edge.fetch.small_replies.bytes_held) == bool(bytes_max)
 
 
-def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
+def test_reply_whose_preamble_was_already_sent_is_not_cached(
     work: WorkTree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What was told of the work took the preamble along, the packs were replaced, and the second

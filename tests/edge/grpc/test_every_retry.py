@@ -188,13 +188,13 @@ def history_size(api):
     return sum(reader.read(count) for reader in api.under_test.edge.replica.states.readers.values())
 
 
-def test_no_call_is_missing():
+def test_every_method_with_a_request_id_has_a_retry_case_or_an_exemption():
     with_id = {name for name, method in METHODS.items() if takes_request_id(method)}
     assert with_id - CASES.keys() == LEFT_OUT.keys()
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_call_is_retried_concurrently_after_a_rename_and_after_a_deletion(
+def test_call_is_applied_once_if_retried_concurrently_or_after_a_rename_or_deletion(
     api, client, prepare, monkeypatch, name
 ):
     growths = set()
@@ -360,7 +360,9 @@ def test_a_retried_batch_gets_its_answers_after_its_objects_were_pruned(api, cli
 
 
 @pytest.mark.parametrize("name", ["ResumeMirror", "SyncMirrors"])
-def test_a_retry_after_the_removal_of_its_mirror_was_applied_before(api, client, prepare, name):
+def test_retry_after_its_mirror_was_removed_is_reported_as_applied_before(
+    api, client, prepare, name
+):
     path, call = prepare(f"MirrorService/{name}")
     answer_to(api, call)
     client.mirrors.remove(path)
@@ -382,7 +384,7 @@ def test_a_retried_drain_gets_its_plan(api, prepare):
         "ClusterService/DrainNode",
     ],
 )
-def test_only_the_first_caller_learns_of_its_request_without_access(api, prepare, name):
+def test_only_the_original_caller_gets_applied_before_after_losing_access(api, prepare, name):
     _, call = prepare(name)
     user, other = add_user(api, "admin", "/"), add_user(api)
     answer_to(api, call, user.token)
@@ -393,7 +395,7 @@ def test_only_the_first_caller_learns_of_its_request_without_access(api, prepare
     assert Refused(refusal.value).info.reason in ("NOT_FOUND", "PERMISSION_DENIED")
 
 
-def test_a_refusal_by_a_new_repository_at_the_path_stays_a_refusal(api, client, prepare):
+def test_retry_against_a_recreated_repository_gets_not_found(api, client, prepare):
     path, call = prepare("OperationService/CreateBranch")
     answer_to(api, call)
     client.repositories.delete(path)
@@ -410,7 +412,7 @@ def test_an_unlock_that_was_refused_does_not_count_as_applied(api, client, prepa
         assert Refused(refusal.value).info.reason == "PERMISSION_DENIED"
 
 
-def test_a_retry_expires_after_log_time_was_set_back(api, client, prepare):
+def test_expired_retry_has_an_unknown_outcome_after_log_time_was_rewound(api, client, prepare):
     needs_more = ("ClusterService", "MirrorService", "ImportService")
     calls = []
     for name in (name for name in CASES if not name.startswith(needs_more)):

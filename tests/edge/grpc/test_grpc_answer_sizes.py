@@ -63,7 +63,7 @@ def pages(api: Api, name: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("name", sorted(PAGED))
-def test_a_page_ends_where_an_answer_is_full(
+def test_page_ends_at_the_response_size_limit(
     api: Api, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (whole,) = pages(api, name)
@@ -76,7 +76,7 @@ def test_a_page_ends_where_an_answer_is_full(
     assert [row for part in parts for row in part] == rows
 
 
-def test_what_has_no_pages_says_that_there_is_more(
+def test_unpaged_response_over_the_size_limit_is_marked_as_truncated(
     api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     search = commit_pb2.SearchContentRequest(
@@ -102,7 +102,7 @@ def test_what_has_no_pages_says_that_there_is_more(
     assert (len(conflicted.conflicts) < 4, conflicted.conflict_count) == (True, 4)
 
 
-def test_one_absurd_commit_does_not_hide_the_log(api: Api, work: WorkTree) -> None:
+def test_oversized_commit_does_not_break_the_log_listing(api: Api, work: WorkTree) -> None:
     """Its message comes as far as it fits, and its size is told."""
     message = b"absurd\n" + b"x" * (5 * 1024 * 1024)
     tree = work.git("rev-parse", "main^{tree}").stdout.strip()
@@ -118,7 +118,7 @@ def test_one_absurd_commit_does_not_hide_the_log(api: Api, work: WorkTree) -> No
     assert [commit.message_size for commit in listed] == [len(message), 0, 0]
 
 
-def test_one_absurd_header_does_not_hide_the_log(api: Api, work: WorkTree) -> None:
+def test_oversized_commit_header_does_not_break_the_log_listing(api: Api, work: WorkTree) -> None:
     """Names and signatures as long as nobody's come as far as they fit, and that is told."""
     tree = work.git("rev-parse", "main^{tree}").stdout.strip()
     parent = work.git("rev-parse", "main").stdout.strip()

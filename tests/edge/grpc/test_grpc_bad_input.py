@@ -54,12 +54,14 @@ def refused(api: Api, method: MethodDescriptor, request: Any) -> Refused:
 
 
 @pytest.mark.parametrize("method", READS, ids=NAMES)
-def test_what_is_well_asked_is_answered(api: Api, method: MethodDescriptor) -> None:
+def test_valid_request_succeeds_for_every_read(api: Api, method: MethodDescriptor) -> None:
     assert ask(api, method, good(method, PATH))
 
 
 @pytest.mark.parametrize("method", READS, ids=NAMES)
-def test_names_of_nothing_are_not_found_or_no_names(api: Api, method: MethodDescriptor) -> None:
+def test_unknown_or_malformed_revision_gives_not_found_or_invalid_argument(
+    api: Api, method: MethodDescriptor
+) -> None:
     request = good(method, PATH)
     for name in (*REVISIONS, "tag"):
         for bad in BAD_REVISIONS:
@@ -71,9 +73,7 @@ def test_names_of_nothing_are_not_found_or_no_names(api: Api, method: MethodDesc
 
 
 @pytest.mark.parametrize("method", READS, ids=NAMES)
-def test_paths_that_lead_elsewhere_are_refused_by_every_read(
-    api: Api, method: MethodDescriptor
-) -> None:
+def test_path_traversal_is_refused_by_every_read(api: Api, method: MethodDescriptor) -> None:
     request = good(method, PATH)
     for name in PATHS:
         for bad in BAD_PATHS:
@@ -82,7 +82,7 @@ def test_paths_that_lead_elsewhere_are_refused_by_every_read(
 
 
 @pytest.mark.parametrize("method", READS, ids=NAMES)
-def test_paths_of_no_repository_are_refused(api: Api, method: MethodDescriptor) -> None:
+def test_invalid_or_unknown_repository_path_is_refused(api: Api, method: MethodDescriptor) -> None:
     request = good(method, PATH)
     if "path_prefix" in method.input_type.fields_by_name:
         return
@@ -111,7 +111,9 @@ def test_pages_are_bounded_and_their_tokens_checked(api: Api, method: MethodDesc
 
 
 @pytest.mark.parametrize("method", READS, ids=NAMES)
-def test_a_revision_of_the_future_is_not_waited_for(api: Api, method: MethodDescriptor) -> None:
+def test_read_at_a_future_revision_is_refused_without_waiting(
+    api: Api, method: MethodDescriptor
+) -> None:
     request = good(method, PATH)
     request.consistency.at_least.CopyFrom(common_pb2.Revision(incarnation=9, counter=9))
     error = refused(api, method, request)
@@ -175,7 +177,7 @@ def test_the_deadline_of_a_client_reaches_the_core(
     assert 3 < told[1] < 3600
 
 
-def test_a_deadline_that_is_over_ends_the_call(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_deadline_ends_the_call(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     core = api.under_test.core
 
     async def never(groups: Any, timeout_s: float, partial: bool = False) -> Any:

@@ -68,7 +68,7 @@ def test_each_transaction_has_its_own_outcome(api: Api, pushed: str, work: WorkT
     assert "refs/heads/y" not in shown
 
 
-def test_a_repeated_batch_gets_its_first_answers(api: Api, pushed: str, work: WorkTree) -> None:
+def test_retried_batch_gets_its_original_results(api: Api, pushed: str, work: WorkTree) -> None:
     requests = [
         one(pushed, f"refs/heads/n{number}", work.head(), request_id=str(uuid.uuid4()))
         for number in range(8)
@@ -76,7 +76,7 @@ def test_a_repeated_batch_gets_its_first_answers(api: Api, pushed: str, work: Wo
     assert list(batch(api, *requests)) == list(batch(api, *requests))
 
 
-def test_an_unknown_outcome_is_one_item_s(api, pushed, work, monkeypatch):
+def test_unknown_outcome_affects_only_its_own_batch_item(api, pushed, work, monkeypatch):
     # After a shared entry's unknown outcome, the node itself retries each item.
     monkeypatch.setattr(entry_sharing, "_REFS_MAX", 0)
     api.under_test.core.answers_lost = 1
@@ -90,7 +90,7 @@ def test_an_unknown_outcome_is_one_item_s(api, pushed, work, monkeypatch):
     assert answer.response.results[0].status == ref_pb2.REF_UPDATE_STATUS_OK
 
 
-def test_a_batch_is_bounded_and_its_request_ids_differ(
+def test_empty_or_oversized_batch_and_duplicate_request_ids_are_refused(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     def refused(*requests: Any) -> Any:

@@ -96,7 +96,7 @@ def rival(api: Api, pushed: str, work: WorkTree, monkeypatch: pytest.MonkeyPatch
     return begin
 
 
-def test_forty_at_once_are_all_done_and_none_works_for_nothing(
+def test_forty_concurrent_commits_all_succeed_without_a_wasted_proposal(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     names = [f"agent-{number}" for number in range(40)]
@@ -107,7 +107,7 @@ def test_forty_at_once_are_all_done_and_none_works_for_nothing(
     assert len(api.under_test.core.commands) - before == 40
 
 
-def test_writers_through_two_nodes_are_all_done(
+def test_concurrent_commits_through_two_nodes_all_succeed(
     api: Api, pushed: str, work: WorkTree, tmp_path: Path
 ) -> None:
     names = [f"agent-{number}" for number in range(24)]
@@ -117,7 +117,7 @@ def test_writers_through_two_nodes_are_all_done(
     assert sorted(subjects(api, pushed, work)) == sorted([*names, "first", "second"])
 
 
-def test_slow_work_on_one_node_is_done_while_another_goes_on_and_on(
+def test_slow_commit_is_not_starved_by_fast_commits_on_another_node(
     api: Api, pushed: str, work: WorkTree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other makes many commits meanwhile: it would win every race."""
@@ -160,7 +160,7 @@ def test_a_request_is_done_after_any_number_of_lost_races(
     assert subjects(api, pushed, work).count("late") == 1
 
 
-def test_a_repeat_goes_on_after_the_attempts_on_record(
+def test_retry_continues_after_its_recorded_lost_attempts_and_commits_once(
     api: Api, pushed: str, work: WorkTree, rival: Callable[..., list[bytes]]
 ) -> None:
     request_id = uuid.uuid4()
@@ -183,7 +183,7 @@ def test_a_repeat_goes_on_after_the_attempts_on_record(
     assert subjects(api, pushed, work).count("late") == 1
 
 
-def test_a_repeat_whose_repository_is_gone_hears_that_a_later_attempt_was_applied(
+def test_retry_after_lost_races_and_repository_deletion_gets_applied_before(
     api: Api, pushed: str, rival: Callable[..., list[bytes]]
 ) -> None:
     request_id = uuid.uuid4()
@@ -221,7 +221,7 @@ def held_in_the_log(api: Api, path: str) -> Iterator[Callable[[], Any]]:
             let_go()
 
 
-def test_who_waits_for_a_branch_holds_nothing_that_others_need(
+def test_writers_queued_for_a_branch_do_not_block_other_branches(
     tmp_path: Path, work: WorkTree
 ) -> None:
     workers = {"count": 1, "queue_max": 2}  # as many changes are made at a time
@@ -240,7 +240,7 @@ def test_who_waits_for_a_branch_holds_nothing_that_others_need(
         assert len(subjects(api, "a/b", work)) == 13
 
 
-def test_one_that_takes_long_keeps_the_branch_only_for_its_turn(
+def test_slow_writer_blocks_the_branch_only_until_its_turn_times_out(
     tmp_path: Path, work: WorkTree
 ) -> None:
     with serving_api(tmp_path / "node" / "data", api={"branch_turn_s": 0.05}) as api:

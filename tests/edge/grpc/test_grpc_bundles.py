@@ -76,7 +76,7 @@ def history(work: WorkTree) -> WorkTree:
 
 
 @pytest.mark.parametrize("version", [2, 3])
-def test_a_repository_from_a_bundle_is_what_git_put_into_it(
+def test_repository_created_from_a_bundle_has_the_bundles_refs_and_head(
     api: Api, history: WorkTree, path: str, tmp_path: Path, version: int
 ) -> None:
     commands = len(api.under_test.core.commands)
@@ -93,7 +93,7 @@ def test_a_repository_from_a_bundle_is_what_git_put_into_it(
     assert described.repository.head == b"refs/heads/trunk"
 
 
-def test_sha256(api: Api, path: str, tmp_path: Path) -> None:
+def test_sha256_bundle_can_be_imported(api: Api, path: str, tmp_path: Path) -> None:
     git("init", "--quiet", "--object-format=sha256", "--initial-branch=main", str(tmp_path / "w"))
     work = WorkTree.__new__(WorkTree)
     work.path = tmp_path / "w"
@@ -102,7 +102,9 @@ def test_sha256(api: Api, path: str, tmp_path: Path) -> None:
     assert refs_of(api.under_test.url(path)) == refs_of(str(work.path))
 
 
-def test_there_and_back_again(api: Api, work: WorkTree, path: str, tmp_path: Path) -> None:
+def test_exported_bundle_is_valid_for_git_and_can_be_imported_again(
+    api: Api, work: WorkTree, path: str, tmp_path: Path
+) -> None:
     """What CreateBundle gives, git verifies and clones, and a second repository is made of it."""
     push_history(api, work, path)
     parts = api.stream(api.repositories.CreateBundle, repository_pb2.CreateBundleRequest(path=path))
@@ -116,7 +118,7 @@ def test_there_and_back_again(api: Api, work: WorkTree, path: str, tmp_path: Pat
     assert refs_of(api.under_test.url(f"{path}-copy")) == refs_of(api.under_test.url(path))
 
 
-def test_a_repeated_request_makes_one_repository_and_another_one_none(
+def test_retried_bundle_import_is_idempotent_and_a_new_request_gets_already_exists(
     api: Api, history: WorkTree, path: str
 ) -> None:
     bundle, request_id = all_of(history), str(new_request_uuid())
@@ -129,7 +131,7 @@ def test_a_repeated_request_makes_one_repository_and_another_one_none(
     assert other.code == "ALREADY_EXISTS"
 
 
-def test_an_outcome_that_is_not_known_is_settled_by_the_same_request(
+def test_unknown_outcome_of_a_bundle_import_is_resolved_by_a_retry(
     api: Api, history: WorkTree, path: str
 ) -> None:
     bundle, request_id = all_of(history), str(uuid.uuid4())
@@ -140,7 +142,7 @@ def test_an_outcome_that_is_not_known_is_settled_by_the_same_request(
     assert create(api, path, bundle, request_id).revision.counter == 1
 
 
-def test_a_bundle_never_lands_in_a_repository_that_came_between(
+def test_bundle_import_fails_if_the_repository_is_created_concurrently(
     api: Api, history: WorkTree, path: str
 ) -> None:
     """Found missing, verified, and then made by a push a moment before the transaction."""
@@ -222,7 +224,9 @@ def test_bad_packs_are_refused_and_nothing_is_made(api: Api, history: WorkTree, 
     assert create(api, path, good).revision.counter == 1
 
 
-def test_a_stream_that_was_cut_makes_nothing(api: Api, history: WorkTree, path: str) -> None:
+def test_truncated_bundle_stream_creates_no_repository(
+    api: Api, history: WorkTree, path: str
+) -> None:
     whole = list(messages(path, all_of(history)))
     for parts in (whole[:-1], whole[1:], [*whole[:-1], PB(sha256=bytes(32))], whole[:1]):
         error = api.refused(api.imports.CreateRepositoryFromBundle, iter(parts))
@@ -243,7 +247,7 @@ def test_a_drained_node_takes_no_bundle(api: Api, history: WorkTree, path: str) 
         eventually(lambda: not slots.drained, timeout_s=60, what="the edge knows")
 
 
-def test_more_refs_than_the_limit(
+def test_bundle_with_more_refs_than_the_limit_is_refused(
     api: Api, history: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """HEAD, which every bundle of a clone has, is none of them."""
@@ -260,7 +264,7 @@ def test_more_refs_than_the_limit(
             assert create(api, path, bundle).path == path
 
 
-def test_who_may_not_create_is_refused(api: Api, history: WorkTree, path: str) -> None:
+def test_unauthenticated_bundle_import_is_refused(api: Api, history: WorkTree, path: str) -> None:
     outsider = api.refused(
         api.imports.CreateRepositoryFromBundle, messages(path, all_of(history)), token=None
     )

@@ -143,7 +143,9 @@ def checked(api: Api, described: dict[str, Any], method: Method, *sent: Any) -> 
     return answers
 
 
-def test_every_read_has_the_answer_of_grpc(api: Api, described: dict[str, Any]) -> None:
+def test_every_repository_read_returns_the_same_response_as_over_grpc(
+    api: Api, described: dict[str, Any]
+) -> None:
     for descriptor in reads():
         method, asked = SERVED[descriptor.name], good(descriptor, "a/b")
         if "commit" in descriptor.input_type.fields_by_name:
@@ -203,7 +205,9 @@ def test_every_write_to_a_repository_is_applied(
     api.under_test.settle()
 
 
-def test_the_other_reads_end_as_over_grpc(api: Api, described: dict[str, Any]) -> None:
+def test_non_repository_reads_return_the_same_status_as_over_grpc(
+    api: Api, described: dict[str, Any]
+) -> None:
     """Users, rules and the like; many need a real core, or more than an empty request."""
     known = {method.name for method in reads()} | {"Watch", "Profile"}  # the two take long
     for name in sorted(SERVED.keys() - known):
@@ -216,7 +220,7 @@ def test_the_other_reads_end_as_over_grpc(api: Api, described: dict[str, Any]) -
             assert checked(api, described, method, method.request())[0].get("code") == code, name
 
 
-def test_every_method_passes_the_guard(api: Api) -> None:
+def test_every_method_refuses_an_invalid_token(api: Api) -> None:
     for name, method in SERVED.items():
         assert post(api, name, {}, {"Authorization": "Bearer no"}).status == 401, name
         if method.descriptor.client_streaming or method.descriptor.server_streaming:
@@ -239,7 +243,7 @@ def test_an_outsider_is_refused_before_its_body_is_read(api: Api) -> None:
     assert post(api, "GetRef", MAIN, {"Content-Type": "text/plain"}).status == 415
 
 
-def test_a_malformed_write_has_its_line_in_the_record(api: Api, caplog: Any) -> None:
+def test_malformed_write_is_logged_as_a_change(api: Api, caplog: Any) -> None:
     caplog.set_level(logging.INFO)
     post(api, "CreateBranch", b"{")
     post(api, "CreateBranch", {}, {"Connect-Timeout-Ms": "soon"})
@@ -255,7 +259,7 @@ def test_a_malformed_write_has_its_line_in_the_record(api: Api, caplog: Any) -> 
     assert (lines()[2]["path"], lines()[2]["outcome"]) == ("a/b", "applied")
 
 
-def test_names_are_base64_or_text_and_binary_works(api: Api) -> None:
+def test_names_work_as_base64_or_text_and_binary_protobuf_is_accepted(api: Api) -> None:
     assert json.loads(post(api, "GetRef", MAIN).body)["ref"]["name"] == MAIN["name"]
     answer = post(api, "GetRef", MAIN | {"name": "refs/heads/main"}, TEXT)
     assert json.loads(answer.body)["ref"]["name"] == "refs/heads/main"
@@ -321,7 +325,7 @@ MISTAKES = [
 ]
 
 
-def test_a_mistake_is_named(api: Api) -> None:
+def test_malformed_request_gets_a_specific_error(api: Api) -> None:
     for name, body, headers, expected in MISTAKES:
         told = error_of(post(api, name, body, headers))
         assert re.match(expected, told, re.DOTALL), (told, str(body)[:50], headers)
@@ -344,7 +348,7 @@ def test_large_json_is_converted_off_the_loop(api: Api, monkeypatch: pytest.Monk
     assert threads.count("edge") == 5 < len(threads), "the request, header, blob and trailer"
 
 
-def test_streams_in_envelopes_both_ways(api: Api) -> None:
+def test_client_and_server_streams_work_with_connect_envelopes(api: Api) -> None:
     content, kind = os.urandom(200_000), operation_pb2.CommitFilesRequest
     header = good_writes("a/b", "")["CommitFiles"]
     header.branch = b"streamed"
@@ -370,7 +374,9 @@ def test_streams_in_envelopes_both_ways(api: Api) -> None:
     assert (b"".join(chunks) == content * 40, end) == (True, {"metadata": {}})
 
 
-def test_trailers_reach_the_client_in_each_form(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trailers_reach_the_client_in_unary_and_streamed_responses(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(StaleReads, "behind_ms", 7, raising=False)
     local, age = {"consistency": {"local": {}}}, "quorepo-state-age-ms"
     assert post(api, "GetRef", MAIN | local).headers[f"Trailer-{age}"] == "7"
@@ -381,7 +387,7 @@ def test_trailers_reach_the_client_in_each_form(api: Api, monkeypatch: pytest.Mo
     assert end == {"metadata": {age: ["7"]}}
 
 
-def test_a_timeout_ends_a_call_and_a_cut_answer_fails_in_curl(api: Api) -> None:
+def test_timeout_ends_a_call_and_curl_fails_on_the_truncated_response(api: Api) -> None:
     soon, address = {"Connect-Timeout-Ms": "300"}, api.under_test.address
     with begun(address, "CreateBranch", b"{", soon | {"Content-Length": "2"}) as connection:
         answer = Answer(connection.getresponse())
@@ -401,7 +407,7 @@ def test_a_timeout_ends_a_call_and_a_cut_answer_fails_in_curl(api: Api) -> None:
     assert b"use HTTP/1.1" in curl("--http1.0").stdout
 
 
-def test_a_call_holds_its_place_until_its_client_goes(api: Api, caplog: Any) -> None:
+def test_call_holds_its_slot_until_its_client_disconnects(api: Api, caplog: Any) -> None:
     methods = api.under_test.edge.api.methods
     header = json_format.MessageToDict(good_writes("a/b", "")["CommitFiles"])
     start = envelope(0, json.dumps({"header": header}).encode())
@@ -449,7 +455,7 @@ def test_a_caller_cannot_pose_as_another_node(api: Api, monkeypatch: pytest.Monk
     of_cluster.assert_awaited_once_with(PLAIN["Authorization"])
 
 
-def test_the_routes_hide_no_repository(api: Api, work: WorkTree) -> None:
+def test_repository_named_like_an_api_route_stays_reachable(api: Api, work: WorkTree) -> None:
     for path in ("quorepo.v1.RefService/GetRef", "quorepo.v1:openapi.json"):
         work.git("push", "--quiet", api.under_test.url(path), "v1^{}:refs/heads/main")
         assert "refs/heads/main" in work.git("ls-remote", api.under_test.url(path)).stdout
@@ -479,7 +485,7 @@ def test_the_client_certificates_of_grpc_are_not_bypassed(tmp_path: Path) -> Non
 
 
 @pytest.mark.skipif(not shutil.which("jq"), reason="the examples need jq")
-def test_the_curl_page_prints_what_it_says(api: Api, tmp_path: Path) -> None:
+def test_curl_examples_in_the_manual_print_the_documented_output(api: Api, tmp_path: Path) -> None:
     page = chapter("api-clients.md", "curl")
     script = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
     env = {"PATH": os.environ["PATH"], "URL": f"http://{api.under_test.address}", "TOKEN": TOKEN}

@@ -38,7 +38,7 @@ def next_event(call: Any) -> Any:
     raise AssertionError("the stream ended")
 
 
-def test_changes_come_in_log_order_and_again_from_every_cursor(
+def test_events_come_in_log_order_and_resume_from_every_cursor(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     first = work.git("rev-parse", "HEAD~1").stdout.strip()
@@ -62,7 +62,7 @@ def test_changes_come_in_log_order_and_again_from_every_cursor(
         assert again == seen[position:]
 
 
-def test_event_tells_the_request_the_time_and_the_revision_of_its_write(
+def test_event_carries_the_request_id_time_and_revision_of_its_write(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     update = ref_pb2.RefUpdate(name=b"refs/heads/b", new_oid=work.head(), expected_old_oid="")
@@ -108,7 +108,7 @@ def test_transaction_of_many_refs_comes_in_parts_and_resumes_inside(
         assert next_event(call) == parts[1]
 
 
-def test_a_fork_tells_its_source_and_a_change_of_head_where_it_points(
+def test_fork_event_names_its_source_and_head_event_names_the_new_target(
     api: Api, pushed: str
 ) -> None:
     """Whoever follows the log knows the source's refs at that point, and so those of the fork."""
@@ -128,7 +128,9 @@ def test_a_fork_tells_its_source_and_a_change_of_head_where_it_points(
     assert (changed.repository_id, changed.head) == (forked.repository_id, b"refs/heads/next")
 
 
-def test_beginning_has_the_first_push_and_deleted_repositories(api: Api, pushed: str) -> None:
+def test_watch_from_the_beginning_includes_the_history_of_deleted_repositories(
+    api: Api, pushed: str
+) -> None:
     deleted = api.call(
         api.repositories.DeleteRepository, repository_pb2.DeleteRepositoryRequest(path=pushed)
     )

@@ -101,7 +101,7 @@ def world(api: Api) -> list[Any]:
     ]
 
 
-def test_every_method_that_changes_something_is_among_these() -> None:
+def test_every_method_is_classified_as_a_read_a_write_or_an_exception() -> None:
     known = {name for name in METHODS if METHODS[name].containing_service.name not in OF_NONE}
     others = {"Watch", "GetOperation", "ListOperations", "WaitOperation", "CancelOperation"}
     assert known == set(WRITES) | set(READS) | others
@@ -165,21 +165,25 @@ BAD_INPUT = ("INVALID_ARGUMENT", "NOT_FOUND", "RESOURCE_EXHAUSTED")
 
 
 @pytest.mark.parametrize("name", WRITES)
-def test_places_outside_the_namespace(api: Api, name: str, request_: Any) -> None:
+def test_repository_path_outside_the_namespace_is_refused(
+    api: Api, name: str, request_: Any
+) -> None:
     for bad in BAD_PLACES:
         for _ in spoiled(request_, PLACES, bad):
             assert refused(api, name, request_).code in ("INVALID_ARGUMENT", "NOT_FOUND")
 
 
 @pytest.mark.parametrize("name", WRITES)
-def test_names_that_git_would_refuse(api: Api, name: str, request_: Any) -> None:
+def test_ref_name_that_git_refuses_is_refused(api: Api, name: str, request_: Any) -> None:
     for bad in BAD_NAMES:
         for _ in spoiled(request_, NAMES, bad):
             assert refused(api, name, request_).code in BAD_INPUT
 
 
 @pytest.mark.parametrize("name", WRITES)
-def test_revisions_and_ids_of_nothing(api: Api, name: str, request_: Any) -> None:
+def test_unknown_or_malformed_revisions_and_object_ids_are_refused(
+    api: Api, name: str, request_: Any
+) -> None:
     for bad in BAD_REVISIONS:
         for _ in spoiled(request_, REVISIONS, bad):
             assert refused(api, name, request_).code in BAD_INPUT
@@ -191,7 +195,9 @@ def test_revisions_and_ids_of_nothing(api: Api, name: str, request_: Any) -> Non
 
 
 @pytest.mark.parametrize("name", WRITES)
-def test_objects_of_a_wrong_type(api: Api, name: str, request_: Any, work: WorkTree) -> None:
+def test_blob_or_tree_in_place_of_a_commit_is_refused(
+    api: Api, name: str, request_: Any, work: WorkTree
+) -> None:
     """Where a commit is meant: a blob, a tree. A tag may point to anything."""
     for what in ("main:README", "main^{tree}"):
         oid = work.git("rev-parse", what).stdout.strip()
@@ -203,7 +209,7 @@ def test_objects_of_a_wrong_type(api: Api, name: str, request_: Any, work: WorkT
 
 
 @pytest.mark.parametrize("name", WRITES)
-def test_request_ids_people_and_expectations_that_are_none(
+def test_invalid_request_ids_identities_and_expected_values_are_refused(
     api: Api, name: str, request_: Any
 ) -> None:
     for _ in spoiled(request_, ("request_id",), "no-uuid"):
@@ -227,7 +233,7 @@ def test_request_ids_people_and_expectations_that_are_none(
 
 
 @pytest.mark.parametrize("name", sorted({*WRITES, *READS}))
-def test_values_that_no_enumeration_has(api: Api, name: str, request_: Any) -> None:
+def test_unknown_enum_value_is_refused(api: Api, name: str, request_: Any) -> None:
     for field in request_.DESCRIPTOR.fields:
         if field.enum_type is not None and not field.is_repeated:
             setattr(request_, field.name, 99)
@@ -253,7 +259,7 @@ def test_an_empty_request_is_answered_or_refused_with_a_reason(api: Api, name: s
 
 
 @pytest.mark.parametrize("name", sorted(METHODS))
-def test_a_message_above_four_mebibytes(api: Api, name: str) -> None:
+def test_message_above_four_mebibytes_is_refused(api: Api, name: str) -> None:
     """Refused before it is read as anything, whatever is in it."""
     padding = b"\xfa\x7f" + b"\x80\x80\x80\x02" + bytes(MAX_BYTES)  # a field that nobody knows
     with pytest.raises(Refused) as caught:
@@ -263,7 +269,7 @@ def test_a_message_above_four_mebibytes(api: Api, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(METHODS))
-def test_bytes_that_are_no_message(api: Api, name: str) -> None:
+def test_undecodable_request_is_refused(api: Api, name: str) -> None:
     error = refused(api, name, b"\xff\xff\xff")
     assert error.code == "INVALID_ARGUMENT"
     assert "request can't be decoded" in error.text
@@ -278,7 +284,7 @@ OF_MEMBERS = sorted(
 
 
 @pytest.mark.parametrize("name", OF_MEMBERS)
-def test_names_of_nodes_and_request_ids_that_are_none(api: Api, name: str) -> None:
+def test_invalid_node_names_and_request_ids_are_refused(api: Api, name: str) -> None:
     """Good ones are in tests/system/cluster/members/test_membership_refusals.py."""
     request: Any = GetMessageClass(METHODS[name].input_type)()
     if "node" in METHODS[name].input_type.fields_by_name:
@@ -341,7 +347,7 @@ ANY_OBJECT = {"CheckObjectsExist", "ListRefs"}  # ListRefs: pointing_at
 
 
 @pytest.mark.parametrize("name", sorted(READS))
-def test_objects_of_a_wrong_type_are_no_answer_to_a_read(
+def test_read_of_an_object_of_the_wrong_type_is_refused(
     api: Api, name: str, request_: Any, work: WorkTree
 ) -> None:
     """A blob where a commit or a folder is meant; a commit or a folder where a blob is."""
@@ -357,7 +363,7 @@ def test_objects_of_a_wrong_type_are_no_answer_to_a_read(
 
 
 @pytest.mark.parametrize("name", sorted({*READS, "MergeCheck"}))
-def test_every_read_is_answered_of_a_sha256_repository_too(
+def test_every_method_works_on_a_sha256_repository(
     api: Api, sha256: tuple[str, WorkTree], request_: Any, name: str
 ) -> None:
     path, work = sha256
@@ -374,7 +380,7 @@ def told(answer: str) -> set[str]:
     return set(re.findall(r"^\W*(\w+)(?=:| {)", answer, re.MULTILINE))
 
 
-def test_histories_that_cross_are_merged_in_sha256_too(
+def test_criss_cross_merge_check_matches_git_in_a_sha256_repository(
     api: Api, sha256: tuple[str, WorkTree]
 ) -> None:
     path, work = sha256

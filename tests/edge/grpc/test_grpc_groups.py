@@ -60,7 +60,7 @@ def flattened(messages: list[Any], field: str, items: str) -> list[tuple[str, by
 @pytest.mark.parametrize(
     "kind", [diff_pb2.DIFF_FORMAT_PATCH, diff_pb2.DIFF_FORMAT_NUMSTAT, diff_pb2.DIFF_FORMAT_RAW]
 )
-def test_a_diff(api: Api, kind: Any) -> None:
+def test_grouped_diff_has_the_same_changes_in_fewer_messages(api: Api, kind: Any) -> None:
     request = diff_pb2.DiffRequest(
         repository=PATH, range=diff_pb2.DiffRange(head=b"main"), format=kind
     )
@@ -71,7 +71,7 @@ def test_a_diff(api: Api, kind: Any) -> None:
     assert len(grouped) < len(single) / 3
 
 
-def test_a_blame(api: Api) -> None:
+def test_grouped_blame_has_the_same_hunks_in_one_message(api: Api) -> None:
     request = commit_pb2.BlameRequest(repository=PATH, commit=b"main", path=b"file")
     single, grouped = both(api, api.commits.Blame, request)
     assert grouped[0].group.header == single[0].header
@@ -82,7 +82,9 @@ def test_a_blame(api: Api) -> None:
 
 
 @pytest.mark.parametrize("blob_bytes_max", [None, 50_000])
-def test_many_blobs(api: Api, work: WorkTree, blob_bytes_max: int | None) -> None:
+def test_grouped_blob_batch_has_the_same_blobs_in_fewer_messages(
+    api: Api, work: WorkTree, blob_bytes_max: int | None
+) -> None:
     paths = work.git("ls-tree", "-r", "--name-only", "main").stdout.splitlines()
     items = [blob_pb2.BatchGetBlobsRequest.Item(path=path.encode()) for path in paths]
     items.append(blob_pb2.BatchGetBlobsRequest.Item(oid="0" * 40))

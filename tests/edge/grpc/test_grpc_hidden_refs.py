@@ -63,7 +63,7 @@ def is_of_admins(method: MethodDescriptor) -> bool:
 @pytest.mark.parametrize(
     "method", [m for m in READS if not is_of_admins(m)], ids=lambda method: method.name
 )
-def test_no_read_answers_with_a_hidden_ref_or_takes_its_name(
+def test_no_read_returns_or_resolves_a_hidden_ref_for_a_non_admin(
     api: Api, method: MethodDescriptor, token: str
 ) -> None:
     request = good(method, PATH)
@@ -92,20 +92,22 @@ def test_no_read_answers_with_a_hidden_ref_or_takes_its_name(
 
 
 @pytest.mark.parametrize(("target", "source"), [(HIDDEN, b"main"), (b"main", HIDDEN)])
-def test_a_merge_check_does_not_take_a_hidden_name(api: Api, target: bytes, source: bytes) -> None:
+def test_merge_check_of_a_hidden_ref_gives_not_found(
+    api: Api, target: bytes, source: bytes
+) -> None:
     request = OPERATION.MergeCheckRequest(repository=PATH, target=target, source=source)
     assert api.refused(api.operations.MergeCheck, request, WRITER).code == "NOT_FOUND"
     assert api.call(api.operations.MergeCheck, request).up_to_date
 
 
 @pytest.mark.parametrize("name", ["GetTag", "GetSignedBytes"])
-def test_a_hidden_name_leads_to_no_tag(api: Api, name: str) -> None:
+def test_hidden_tag_is_not_found_for_a_reader(api: Api, name: str) -> None:
     request = getattr(commit_pb2, f"{name}Request")(repository=PATH, tag=b"private/v1")
     assert api.refused(getattr(api.commits, name), request, READER).code == "NOT_FOUND"
     assert "not an annotated tag" in api.refused(getattr(api.commits, name), request).text
 
 
-def test_a_hidden_ref_is_not_there_for_who_may_not_see_it(api: Api) -> None:
+def test_hidden_ref_is_absent_from_a_non_admins_lookups_listings_and_counts(api: Api) -> None:
     get = ref_pb2.GetRefRequest(repository=PATH, name=HIDDEN)
     exists = ref_pb2.CheckRefExistsRequest(repository=PATH, name=HIDDEN)
     listing = ref_pb2.ListRefsRequest(repository=PATH)
@@ -131,7 +133,7 @@ def test_a_hidden_ref_is_not_there_for_who_may_not_see_it(api: Api) -> None:
         assert not api.call(api.refs.ListRefs, alike, token).refs
 
 
-def test_what_only_a_hidden_ref_leads_to_is_not_found_by_a_few_digits(api: Api) -> None:
+def test_commit_of_a_hidden_ref_is_not_found_by_an_abbreviated_id(api: Api) -> None:
     """All ids could be listed so, four digits at a time."""
     get = ref_pb2.GetRefRequest(repository=PATH, name=HIDDEN)
     oid = api.call(api.refs.GetRef, get).ref.oid
@@ -170,7 +172,7 @@ def changes() -> list[tuple[str, Any]]:
 
 
 @pytest.mark.parametrize(("call", "request_"), changes(), ids=lambda value: str(value)[:30])
-def test_who_may_not_see_a_ref_may_not_change_it(api: Api, call: str, request_: Any) -> None:
+def test_writer_cannot_change_a_hidden_ref(api: Api, call: str, request_: Any) -> None:
     service, _, method = call.partition(".")
     before = api.call(api.refs.ListRefs, ref_pb2.ListRefsRequest(repository=PATH))
     refused = api.refused(getattr(getattr(api, service), method), request_, WRITER)
@@ -180,7 +182,7 @@ def test_who_may_not_see_a_ref_may_not_change_it(api: Api, call: str, request_: 
     assert api.call(api.refs.ListRefs, ref_pb2.ListRefsRequest(repository=PATH)) == before
 
 
-def test_a_batch_refuses_the_hidden_ref_and_makes_the_other(api: Api) -> None:
+def test_batch_refuses_the_hidden_ref_and_applies_the_other_update(api: Api) -> None:
     requests = [creation(api, b"refs/internal/new"), creation(api, b"refs/heads/batched")]
     batch = ref_pb2.BatchUpdateRefsRequest(requests=requests)
     items = api.call(api.refs.BatchUpdateRefs, batch, WRITER).items
@@ -189,7 +191,7 @@ def test_a_batch_refuses_the_hidden_ref_and_makes_the_other(api: Api) -> None:
     api.call(api.refs.DeleteRefs, gone)
 
 
-def test_a_hidden_ref_is_no_start_of_a_branch(api: Api) -> None:
+def test_writer_cannot_create_a_ref_from_a_hidden_ref(api: Api) -> None:
     request = OPERATION.CreateBranchRequest(repository=PATH, branch=b"stolen", start=HIDDEN)
     assert api.refused(api.operations.CreateBranch, request, WRITER).code == "NOT_FOUND"
     tag = OPERATION.CreateTagRequest(repository=PATH, tag=b"stolen", target=HIDDEN)
@@ -218,7 +220,7 @@ def test_watchers_are_told_of_hidden_refs_only_if_they_may_see_them(
     assert b"refs/heads/main" in names
 
 
-def test_head_at_a_hidden_branch_is_not_told(api: Api) -> None:
+def test_head_at_a_hidden_branch_is_not_shown_to_a_reader(api: Api) -> None:
     set_head = ref_pb2.SetHeadRequest(repository=PATH, branch=b"refs/heads/private/one")
     api.call(api.refs.SetHead, set_head)
     try:
@@ -235,14 +237,16 @@ def test_head_at_a_hidden_branch_is_not_told(api: Api) -> None:
         api.call(api.refs.SetHead, ref_pb2.SetHeadRequest(repository=PATH, branch=b"main"))
 
 
-def test_a_view_of_a_writer_is_not_remembered_for_an_admin(api: Api) -> None:
+def test_ref_filtering_for_a_reader_is_not_cached_for_an_admin(api: Api) -> None:
     """The picture of a repository is shared by all calls; what hides is made for each."""
     listing = ref_pb2.ListRefsRequest(repository=PATH)
     counts = [len(api.call(api.refs.ListRefs, listing, t).refs) for t in (READER, TOKEN, READER)]
     assert counts == [2, 5, 2]
 
 
-def test_a_reader_cannot_name_what_only_a_hidden_ref_reaches(api: Api, work: WorkTree) -> None:
+def test_reader_cannot_get_by_id_a_commit_that_only_a_hidden_ref_reaches(
+    api: Api, work: WorkTree
+) -> None:
     path, oid = f"{PATH}-ids", work.commit("kept", {"key": "SECRET"})
     work.git("push", "-q", api.under_test.url(path), "main")
     hide = ref_pb2.RefUpdate(name=HIDDEN, new_oid=oid, expected_old_oid="")

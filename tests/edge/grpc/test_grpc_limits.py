@@ -144,7 +144,7 @@ def test_rebase_of_too_many_commits_is_refused(api: Api, work: WorkTree) -> None
     assert refs_of(api.under_test.url(PATH)) == before
 
 
-def test_batch_of_too_many_bytes_ends_with_its_limit(api: Api, work: WorkTree) -> None:
+def test_blob_batch_of_too_many_bytes_fails_and_names_the_limit(api: Api, work: WorkTree) -> None:
     large = work.git("rev-parse", "main:large.bin").stdout.strip()
     item = blob_pb2.BatchGetBlobsRequest.Item
     request = blob_pb2.BatchGetBlobsRequest(repository=PATH, items=[item(oid=large)])
@@ -152,7 +152,7 @@ def test_batch_of_too_many_bytes_ends_with_its_limit(api: Api, work: WorkTree) -
     assert limit == "api.batch_bytes_max"
 
 
-def test_blob_that_no_message_holds_is_refused_and_can_be_streamed(
+def test_blob_too_large_for_one_message_is_refused_but_can_be_streamed(
     api: Api, work: WorkTree
 ) -> None:
     oid = work.git("rev-parse", "main:README").stdout.strip()
@@ -162,7 +162,7 @@ def test_blob_that_no_message_holds_is_refused_and_can_be_streamed(
     assert b"".join(part.chunk for part in parts) == b"hello\n"
 
 
-def test_watch_tells_its_progress_after_the_heartbeat(api: Api) -> None:
+def test_idle_watch_sends_progress_heartbeats(api: Api) -> None:
     call = api.events.Watch(
         event_pb2.WatchRequest(repository=PATH),
         timeout=30,
@@ -195,7 +195,7 @@ def test_worker_that_takes_too_long_is_stopped_and_the_limit_is_named(hurried: A
     assert api.call(api.refs.GetRef, head).ref.oid
 
 
-def test_a_node_serves_only_so_many_calls_at_a_time(tmp_path: Path) -> None:
+def test_calls_beyond_calls_max_are_refused_but_another_user_is_served(tmp_path: Path) -> None:
     with serving_api(tmp_path / "data", api={"calls_max": 1}) as api:
         known = (("authorization", f"Bearer {TOKEN}"),)
         other, requests = add_user(api, "read"), queue.SimpleQueue[None]()
@@ -221,7 +221,7 @@ def test_a_node_serves_only_so_many_calls_at_a_time(tmp_path: Path) -> None:
         eventually(served, timeout_s=60, what="a call is served again")
 
 
-def test_a_read_is_told_whose_time_was_over() -> None:
+def test_timeout_error_distinguishes_the_server_limit_from_the_callers_deadline() -> None:
     """The caller's own deadline was told as api.read_timeout_s, which an operator should raise."""
     api = ApiSection(read_timeout_s=60)
     limit = timeout_error(api, "the question", 60, "read_timeout_s")
@@ -239,7 +239,7 @@ def _unless_busy(call: Callable[[], Any]) -> Refused | None:
 
 
 @pytest.mark.parametrize("size", [-1, -(2**31)])
-def test_negative_page_is_refused_and_a_huge_one_is_cut(api: Api, size: int) -> None:
+def test_negative_page_size_is_refused_and_a_huge_one_is_accepted(api: Api, size: int) -> None:
     for method, request in (
         (api.refs.ListRefs, ref_pb2.ListRefsRequest(repository=PATH)),
         (api.commits.ListCommits, commit_pb2.ListCommitsRequest(repository=PATH)),
@@ -281,7 +281,7 @@ def test_deadline_of_the_caller_is_passed_on(api: Api, monkeypatch: pytest.Monke
     assert max(given) < 9.0 < PROPOSE_TIMEOUT_S  # what it would be without
 
 
-def test_call_whose_deadline_is_over_goes_on_and_is_done_once(api: Api) -> None:
+def test_write_that_exceeds_its_deadline_completes_and_its_retry_gets_the_result(api: Api) -> None:
     core, metadata = api.under_test.core, (("authorization", f"Bearer {TOKEN}"),)
     request = PB.CreateBranchRequest(
         request_id=str(uuid.uuid4()), repository=PATH, branch=b"late", start=b"main"

@@ -47,7 +47,7 @@ def test_only_the_first_page_asks_the_leader(api: Api, pushed: str) -> None:
         assert core.read_indexes == before + 1, name
 
 
-def test_a_node_that_is_behind_the_page_before_asks(api: Api, pushed: str) -> None:
+def test_node_behind_the_previous_pages_revision_asks_the_leader(api: Api, pushed: str) -> None:
     """As the token of another node's page tells it."""
     core = api.under_test.core
     request = commit_pb2.ListCommitsRequest(repository=pushed, page_size=1)
@@ -78,7 +78,7 @@ def test_a_node_that_is_behind_the_page_before_asks(api: Api, pushed: str) -> No
         assert refused.code == "INVALID_ARGUMENT"
 
 
-def test_who_wants_what_is_here_is_told_that(api: Api, pushed: str) -> None:
+def test_listing_with_local_consistency_never_asks_the_leader(api: Api, pushed: str) -> None:
     core = api.under_test.core
     local = common_pb2.Consistency(local=common_pb2.Consistency.Local())
     request = commit_pb2.ListCommitsRequest(repository=pushed, page_size=1, consistency=local)

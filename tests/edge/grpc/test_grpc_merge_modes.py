@@ -65,7 +65,7 @@ def test_fast_forward_moves_the_branch_to_the_very_commit(
     assert refs_of(api.under_test.url(ahead))["refs/heads/main"] == oid_of(work, "topic")
 
 
-def test_merge_commit_is_made_where_the_branch_could_just_move(
+def test_merge_commit_mode_makes_a_merge_commit_instead_of_a_fast_forward(
     api: Api, ahead: str, work: WorkTree
 ) -> None:
     answer = api.call(api.operations.Merge, PB.MergeRequest(
@@ -81,7 +81,7 @@ def test_merge_commit_is_made_where_the_branch_could_just_move(
 
 
 @pytest.mark.parametrize("mainline", [1, 2])
-def test_merge_is_picked_as_what_it_brought_to_one_parent(
+def test_cherry_pick_of_a_merge_with_mainline_matches_git(
     api: Api, merged: str, work: WorkTree, mainline: int
 ) -> None:
     answer = api.call(api.operations.CherryPick, PB.CherryPickRequest(
@@ -94,7 +94,7 @@ def test_merge_is_picked_as_what_it_brought_to_one_parent(
 
 
 @pytest.mark.parametrize("mainline", [1, 2])
-def test_merge_is_reverted_to_one_parent(
+def test_revert_of_a_merge_with_mainline_matches_git(
     api: Api, merged: str, work: WorkTree, mainline: int
 ) -> None:
     work.git("switch", "--quiet", "merged")

@@ -59,7 +59,9 @@ def merge(path: str, **fields: Any) -> PB.MergeRequest:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_results_are_gits(api: Api, path: str, work: WorkTree, seed: int) -> None:
+def test_merge_cherry_pick_and_revert_give_the_same_trees_as_git(
+    api: Api, path: str, work: WorkTree, seed: int
+) -> None:
     diverge(work, seed)
     publish(api, work, path)
     check = PB.MergeCheckRequest(repository=path, target=b"one", source=b"two")
@@ -92,7 +94,7 @@ def test_results_are_gits(api: Api, path: str, work: WorkTree, seed: int) -> Non
     assert reverted.tree_oid == tree(work, "HEAD")
 
 
-def test_rebase_is_gits(api: Api, path: str, work: WorkTree) -> None:
+def test_rebase_gives_the_same_trees_as_git(api: Api, path: str, work: WorkTree) -> None:
     diverge(work, 4)
     publish(api, work, path)
     request = PB.RebaseRequest(repository=path, branch=b"one", onto=b"two", committer=ADA)
@@ -106,7 +108,9 @@ def test_rebase_is_gits(api: Api, path: str, work: WorkTree) -> None:
     assert api.call(api.operations.Rebase, request).commits_replayed == 0
 
 
-def test_conflict_is_told_by_path_and_changes_nothing(api: Api, path: str, work: WorkTree) -> None:
+def test_conflict_is_reported_by_path_and_changes_nothing(
+    api: Api, path: str, work: WorkTree
+) -> None:
     diverge(work, 5, conflict=True)
     publish(api, work, path)
     before = refs_of(api.under_test.url(path))
@@ -129,7 +133,9 @@ def test_conflict_is_told_by_path_and_changes_nothing(api: Api, path: str, work:
     assert not list((api.under_test.edge.config.node.data_dir / "tmp").glob("merge-*"))
 
 
-def test_modes_of_a_merge(api: Api, path: str, work: WorkTree) -> None:
+def test_fast_forward_only_default_and_squash_modes_give_their_outcomes(
+    api: Api, path: str, work: WorkTree
+) -> None:
     diverge(work, 6)
     publish(api, work, path)
     mode = PB.MergeRequest
@@ -182,7 +188,7 @@ def test_folder_of_a_merge_whose_worker_was_killed_is_removed(
         assert refs_of(own.under_test.url("merges/killed")) == before
 
 
-def test_a_check_needs_no_place_among_the_pushes(api: Api, path: str, work: WorkTree) -> None:
+def test_merge_check_needs_no_push_slot(api: Api, path: str, work: WorkTree) -> None:
     diverge(work, 9)
     publish(api, work, path)
     with ThreadPoolExecutor(1) as threads, api.under_test.push_slots_held():
@@ -193,7 +199,9 @@ def test_a_check_needs_no_place_among_the_pushes(api: Api, path: str, work: Work
     assert merged.result().outcome == PB.MergeResponse.OUTCOME_COMMIT
 
 
-def test_a_merge_whose_time_ends_in_the_queue_is_refused_for_certain(api, path, work, monkeypatch):
+def test_merge_whose_deadline_expires_while_queued_is_reported_as_not_applied(
+    api, path, work, monkeypatch
+):
     diverge(work, 9)
     publish(api, work, path)
     monkeypatch.setattr(call_deadlines, "_ANSWER_MARGIN_S", PATIENCE_S - 0.5)

@@ -29,7 +29,7 @@ def oid_of(work: WorkTree, expression: str) -> str:
 
 
 @pytest.mark.parametrize("name", ["HEAD", "main", "heads/main", "refs/heads/main", "{oid}"])
-def test_a_commit_is_found_under_every_name(
+def test_commit_is_found_by_every_revision_syntax(
     api: Api, pushed: str, work: WorkTree, name: str
 ) -> None:
     asked = name.format(oid=work.head()).encode()
@@ -60,7 +60,7 @@ def test_a_tag_leads_to_its_commit(api: Api, pushed: str, work: WorkTree) -> Non
         ("x" * 5000, "INVALID_ARGUMENT"),
     ],
 )
-def test_what_is_no_commit_is_said(
+def test_get_commit_refuses_a_revision_that_names_no_commit(
     api: Api, pushed: str, work: WorkTree, name: str, code: str
 ) -> None:
     asked = name.format(tree=oid_of(work, "HEAD^{tree}")).encode()
@@ -68,7 +68,7 @@ def test_what_is_no_commit_is_said(
     assert api.refused(api.commits.GetCommit, request).code == code
 
 
-def test_names_that_lead_far_back_are_refused_together(
+def test_batch_of_deep_ancestry_revisions_is_refused_by_their_total_cost(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     """10,000 times HEAD~10000 kept a reader thread for ten minutes."""
@@ -107,7 +107,9 @@ def test_a_name_that_is_asked_for_often_is_looked_up_once(
     assert looked_up == names[:3]
 
 
-def test_a_tree_is_listed_in_pages_that_do_not_move(api: Api, pushed: str, work: WorkTree) -> None:
+def test_tree_pages_stay_on_the_same_commit_when_the_branch_moves(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     url = api.under_test.url(pushed)
     work.git("push", "--quiet", url, "main:refs/heads/pages")
     request = commit_pb2.ListTreeRequest(repository=pushed, commit=b"pages", page_size=2)
@@ -203,7 +205,7 @@ def test_a_large_blob_is_streamed_with_its_digest_last(
     assert parts[-1].trailer.sha256 == hashlib.sha256(content).digest()
 
 
-def test_what_is_no_blob_is_said(api: Api, pushed: str, work: WorkTree) -> None:
+def test_blob_reads_refuse_an_id_that_names_no_blob(api: Api, pushed: str, work: WorkTree) -> None:
     for oid, code in (
         (work.head(), "INVALID_ARGUMENT"),
         ("1" * 40, "NOT_FOUND"),

@@ -118,7 +118,9 @@ def test_commit_has_the_ids_that_git_gives_the_same_files(
     assert refs_of(api.under_test.url(pushed))["refs/heads/main"] == answer.commit_oid
 
 
-def test_commit_whole_in_its_header_is_the_same_as_a_stream(api: Api, pushed: str) -> None:
+def test_actions_in_the_header_give_the_same_commit_as_streamed_actions(
+    api: Api, pushed: str
+) -> None:
     actions = [
         action("CREATE", "a", b"one\n"),
         action("CREATE", "empty"),
@@ -148,7 +150,7 @@ def test_nothing_may_follow_a_header_that_has_the_actions(
     assert refs_of(api.under_test.url(pushed))["refs/heads/main"] == work.head()
 
 
-def test_building_takes_nothing_from_the_time_to_commit(
+def test_slow_commit_build_does_not_shorten_the_proposal_timeout(
     api: Api, pushed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What took ten seconds to build had a millisecond left to reach the log."""
@@ -188,7 +190,7 @@ def test_a_commit_of_many_files_is_not_made_on_the_event_loop(
     assert made == []
 
 
-def test_others_have_their_turn_while_many_paths_are_checked() -> None:
+def test_checking_many_paths_yields_to_the_event_loop() -> None:
     """Four MiB of paths in one message took the event loop for seconds."""
     names = "/".join("abcdefgh" * 50)
     whole = REQUEST(
@@ -233,7 +235,7 @@ async def test_a_commit_takes_at_most_100_parents() -> None:
         await read(101)
 
 
-def test_commit_into_an_empty_repository_and_of_sha256(api: Api, path: str) -> None:
+def test_first_commit_works_in_empty_sha1_and_sha256_repositories(api: Api, path: str) -> None:
     for number, expected in ((1, 40), (2, 64)):
         name = f"{path}-{number}"
         api.call(
@@ -247,7 +249,7 @@ def test_commit_into_an_empty_repository_and_of_sha256(api: Api, path: str) -> N
         assert git("ls-remote", url, "refs/heads/main").stdout.startswith(answer.commit_oid)
 
 
-def test_repeated_request_makes_no_second_commit(api: Api, pushed: str, work: WorkTree) -> None:
+def test_retried_request_makes_no_second_commit(api: Api, pushed: str, work: WorkTree) -> None:
     head = header(pushed, request_id=str(uuid.uuid4()))
     first = commit(api, head, action("WRITE", "once", b"1"))
     commit(api, header(pushed), action("WRITE", "between", b"2"))
@@ -260,7 +262,7 @@ def test_repeated_request_makes_no_second_commit(api: Api, pushed: str, work: Wo
     assert len(log) == len(set(log)) == 4
 
 
-def test_lost_answer_is_given_to_the_repeated_request(
+def test_retry_after_a_lost_response_returns_the_commit(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     head = header(pushed, request_id=str(uuid.uuid4()))
@@ -271,7 +273,7 @@ def test_lost_answer_is_given_to_the_repeated_request(
     assert refs_of(api.under_test.url(pushed))["refs/heads/main"] == again.commit_oid
 
 
-def test_expected_value_that_is_not_there_changes_nothing(
+def test_commit_with_a_wrong_expected_value_is_refused_and_changes_nothing(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     for expected in ("1" * 40, ""):
@@ -312,7 +314,7 @@ def test_expected_value_that_is_not_there_changes_nothing(
         (action("WRITE", "README", b"hello\n"), "FAILED_PRECONDITION"),
     ],
 )  # fmt: skip
-def test_wrong_action_is_named_and_leaves_nothing(
+def test_invalid_file_action_is_refused_and_leaves_no_files(
     api: Api, pushed: str, work: WorkTree, wrong: Any, code: str
 ) -> None:
     before = api.under_test.edge.replica.states.layout(1).quarantine
@@ -323,7 +325,9 @@ def test_wrong_action_is_named_and_leaves_nothing(
     assert list(before.glob("*.pack")) == []
 
 
-def test_wrong_streams_leave_nothing(api: Api, pushed: str, work: WorkTree) -> None:
+def test_malformed_commit_stream_is_refused_and_leaves_no_files(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     first = action("WRITE", "a", b"a")
     assert "truncated" in refused(api, header(pushed), first, cut=True).text
     for stream in (
@@ -454,7 +458,7 @@ def test_a_drained_node_takes_no_write_and_answers_reads(
     commit(api, header(pushed), action("WRITE", "a", b"a"))
 
 
-def test_a_commit_that_a_prune_overtakes_is_refused_and_made_when_repeated(
+def test_commit_that_races_a_prune_is_refused_and_succeeds_on_retry(
     api: Api, path: str, work: WorkTree
 ) -> None:
     """The commit was built on a blob that the prune drops, so its pack lacks that blob."""

@@ -80,7 +80,7 @@ def test_refs_are_listed_by_the_date_of_their_commits(
         ({"parents_max": 1}, ["--max-parents=1"]),
     ],
 )
-def test_a_log_lists_what_its_options_leave(
+def test_filtered_commit_list_matches_git_log(
     api: Api, log: WorkTree, fields: dict[str, Any], options: list[str]
 ) -> None:
     request = commit_pb2.ListCommitsRequest(repository=LOG, revisions=[b"main"], **fields)
@@ -90,7 +90,7 @@ def test_a_log_lists_what_its_options_leave(
 
 
 @pytest.mark.parametrize(("fields", "options"), COUNTED)
-def test_a_count_is_of_what_its_options_leave(
+def test_filtered_commit_count_matches_git_rev_list(
     api: Api, log: WorkTree, fields: dict[str, Any], options: list[str]
 ) -> None:
     request = commit_pb2.CountCommitsRequest(repository=LOG, revisions=[b"main"], **fields)
@@ -144,7 +144,7 @@ def shown(change: diff_pb2.FileChange) -> str:
         ({"find_copies": True, "rename_similarity": 90}, ["-C90%"]),
     ],
 )
-def test_names_and_statuses_are_gits(
+def test_name_status_diff_matches_git(
     api: Api, changed: WorkTree, fields: dict[str, Any], options: list[str]
 ) -> None:
     request = diff_pb2.DiffRequest(

@@ -99,7 +99,9 @@ def pages(api: Api, method: Any, request: Any, field: str) -> list[Any]:
             return found
 
 
-def test_refs_are_listed_by_what_they_point_to_contain_and_when(api: Api, work: WorkTree) -> None:
+def test_refs_can_be_filtered_by_target_or_ancestor_and_sorted_by_date(
+    api: Api, work: WorkTree
+) -> None:
     def names(**fields: Any) -> list[str]:
         request = ref_pb2.ListRefsRequest(repository=PATH, page_size=1, **fields)
         return [ref.name.decode() for ref in pages(api, api.refs.ListRefs, request, "refs")]
@@ -116,7 +118,7 @@ def test_refs_are_listed_by_what_they_point_to_contain_and_when(api: Api, work: 
     assert [ref.name.decode() for ref in found] == names()
 
 
-def test_existence_default_branch_and_merge_base(api: Api, work: WorkTree) -> None:
+def test_ref_existence_default_branch_and_merge_base_match_git(api: Api, work: WorkTree) -> None:
     exists = ref_pb2.CheckRefExistsRequest(repository=PATH, name=b"refs/heads/main")
     assert api.call(api.refs.CheckRefExists, exists).exists
     exists.name = b"refs/heads/\xff"
@@ -129,7 +131,7 @@ def test_existence_default_branch_and_merge_base(api: Api, work: WorkTree) -> No
     )
 
 
-def test_logs_counts_and_ancestry(api: Api, work: WorkTree) -> None:
+def test_logs_counts_and_ancestry_match_git(api: Api, work: WorkTree) -> None:
     request = commit_pb2.ListCommitsRequest(
         repository=PATH, revisions=[b"main", b"side"], page_size=1
     )
@@ -173,7 +175,7 @@ def test_pages_of_a_log_keep_to_their_commits_when_the_branch_moves(
     assert not second.next_page_token
 
 
-def test_trees_recursive_and_with_last_commits(api: Api, work: WorkTree) -> None:
+def test_recursive_tree_listing_and_last_commits_match_git(api: Api, work: WorkTree) -> None:
     request = commit_pb2.ListTreeRequest(
         repository=PATH, commit=b"main", recursive=True, with_last_commit=True, page_size=2
     )
@@ -242,7 +244,7 @@ def diff(api: Api, **fields: Any) -> tuple[list[Any], bytes, Any]:
     return [part.change for part in parts if part.HasField("change")], patch, trailer.trailer
 
 
-def test_a_diff_is_gits(api: Api, work: WorkTree) -> None:
+def test_diff_matches_git(api: Api, work: WorkTree) -> None:
     changes, patch, trailer = diff(api, format=diff_pb2.DIFF_FORMAT_PATCH)
     asked = ["diff", "--full-index", "-M", "v1", "main"]
     assert (
@@ -275,7 +277,7 @@ def test_a_diff_is_gits(api: Api, work: WorkTree) -> None:
     assert api.call(api.commits.GetCommitStats, commit).files == 3
 
 
-def test_blame_is_gits(api: Api, work: WorkTree) -> None:
+def test_blame_matches_git(api: Api, work: WorkTree) -> None:
     request = commit_pb2.BlameRequest(repository=PATH, commit=b"main", path=b"README")
     header, *hunks, trailer = api.stream(api.commits.Blame, request)
     assert header.header.line_count == 2
@@ -302,7 +304,9 @@ def test_content_is_searched(api: Api) -> None:
     assert api.call(api.commits.SearchContent, request).matches[0].column == 1
 
 
-def test_what_exists_is_told_without_errors(api: Api, work: WorkTree) -> None:
+def test_existence_checks_size_checksum_and_fsck_describe_the_repository(
+    api: Api, work: WorkTree
+) -> None:
     request = commit_pb2.CheckObjectsExistRequest(
         repository=PATH,
         revisions=[b"main", b"main^{tree}", b"0" * 40, b"v1", work.head()[:8].encode()],
@@ -386,7 +390,7 @@ def test_git_clones_and_fetches_from_bundles(api: Api, work: WorkTree, tmp_path:
 
 
 @pytest.mark.parametrize("path", [b"/etc", b"a/../b", b"..", b"a//b", b"./a", b"x" * 70_000])
-def test_paths_that_lead_elsewhere_are_refused(api: Api, path: bytes) -> None:
+def test_path_traversal_is_refused(api: Api, path: bytes) -> None:
     asked: dict[str, Any] = {"repository": PATH, "commit": b"main", "path": path}
     for method, request in (
         (api.commits.ListTree, commit_pb2.ListTreeRequest(**asked)),
@@ -401,7 +405,9 @@ def test_paths_that_lead_elsewhere_are_refused(api: Api, path: bytes) -> None:
         api.stream(api.repositories.GetArchive, archive)
 
 
-def test_wrong_types_are_named(api: Api, work: WorkTree) -> None:
+def test_wrong_object_types_bad_patterns_and_forged_page_tokens_are_refused(
+    api: Api, work: WorkTree
+) -> None:
     tree = lines(work, "rev-parse", "main^{tree}")[0].encode()
     blob = lines(work, "rev-parse", "main:README")[0].encode()
     log = commit_pb2.ListCommitsRequest(repository=PATH, revisions=[tree])
@@ -442,7 +448,7 @@ def limit_of(api: Api, method: Any, request: Any, *, stream: bool = False) -> st
     return refused.detail(errors_pb2.LimitViolation).limit
 
 
-def test_every_limit_is_named(tight: Api) -> None:
+def test_every_exceeded_limit_is_reported_with_its_config_key(tight: Api) -> None:
     api = tight
     log = commit_pb2.ListCommitsRequest(repository=PATH, revisions=[b"main"] * 3)
     assert limit_of(api, api.commits.ListCommits, log) == "api.revisions_max"
@@ -472,7 +478,9 @@ def test_every_limit_is_named(tight: Api) -> None:
     assert limit == "api.bundle_bytes_max"
 
 
-def test_channelz_is_served_when_configured_to_those_who_are_known(api: Api, tight: Api) -> None:
+def test_channelz_is_served_only_if_enabled_and_only_to_authorized_users(
+    api: Api, tight: Api
+) -> None:
     for where, token, code in ((tight, None, "UNAUTHENTICATED"), (api, TOKEN, "UNIMPLEMENTED")):
         stub = channelz_pb2_grpc.ChannelzStub(where.channel)
         refused = where.refused(stub.GetServers, channelz_pb2.GetServersRequest(), token)
@@ -484,7 +492,7 @@ def test_channelz_is_served_when_configured_to_those_who_are_known(api: Api, tig
     assert refused.code == "PERMISSION_DENIED"
 
 
-def test_a_diff_above_its_limits_is_cut_and_marked(tight: Api) -> None:
+def test_diff_above_its_limits_is_truncated_and_marked(tight: Api) -> None:
     changes, _, trailer = diff(tight, format=diff_pb2.DIFF_FORMAT_RAW)
     assert (len(changes), trailer.truncated_by) == (2, "api.diff_files_max")
     options = diff_pb2.DiffOptions(paths=[b"README", b"large"])
@@ -495,7 +503,7 @@ def test_a_diff_above_its_limits_is_cut_and_marked(tight: Api) -> None:
     assert (len(changes), trailer.truncated_by) == (1, "api.diff_bytes_max")
 
 
-def test_a_worker_answers_what_is_too_much_for_the_edge(
+def test_reads_moved_to_a_worker_process_give_the_same_results(
     api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorepo.rpc.edge.reads.history._BUDGET", 0)
@@ -510,12 +518,12 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
         return await run(job, *arguments)
 
     monkeypatch.setattr(api.under_test.edge.pools.workers, "run", counted)
-    test_logs_counts_and_ancestry(api, work)
-    test_trees_recursive_and_with_last_commits(api, work)
+    test_logs_counts_and_ancestry_match_git(api, work)
+    test_recursive_tree_listing_and_last_commits_match_git(api, work)
     test_blobs_are_listed_with_sizes_and_pointers(api, work)
-    test_a_diff_is_gits(api, work)
-    test_blame_is_gits(api, work)
-    test_refs_are_listed_by_what_they_point_to_contain_and_when(api, work)
+    test_diff_matches_git(api, work)
+    test_blame_matches_git(api, work)
+    test_refs_can_be_filtered_by_target_or_ancestor_and_sorted_by_date(api, work)
     assert {"history_answer", "history_stream"} == set(asked)
     counted_blames = api.under_test.edge.base.metrics.queries.labels("blame", "worker")
     assert counted_blames._value.get() >= 1
@@ -547,7 +555,7 @@ def test_leaving_a_stream_ends_its_work_and_removes_its_file(api: Api) -> None:
     assert streamed(api, api.repositories.GetArchive, request)
 
 
-def test_reads_say_at_which_revision_and_wait_for_one(api: Api) -> None:
+def test_reads_report_their_revision_and_honour_at_least(api: Api) -> None:
     request = commit_pb2.IsAncestorRequest(repository=PATH, ancestor=b"v1", descendant=b"main")
     revision = api.call(api.commits.IsAncestor, request).revision
     request.consistency.at_least.CopyFrom(revision)
@@ -558,7 +566,7 @@ def test_reads_say_at_which_revision_and_wait_for_one(api: Api) -> None:
     assert api.call(api.commits.IsAncestor, request).is_ancestor
 
 
-def test_what_is_small_is_answered_at_once_and_still_new(
+def test_small_read_needs_no_thread_and_is_never_stale(
     tmp_path: Path, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def head(name: str) -> str:

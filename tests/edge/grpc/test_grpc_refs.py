@@ -187,7 +187,7 @@ def test_a_listing_by_date_has_each_ref_once_when_none_moves(
 
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("first", ["", "key", "ahead"])
-def test_a_listing_by_date_goes_on_where_nobody_can_tell_what_moved(
+def test_listing_by_date_is_complete_with_a_page_token_of_unknown_revision(
     api: Api, dated: tuple[str, list[str]], first: str, descending: bool
 ) -> None:
     """With a token of an older version, or of a node that was ahead of this one."""
@@ -240,7 +240,7 @@ def test_refs_are_created_moved_and_deleted_in_one_transaction(
     assert read.revision == answer.revision
 
 
-def test_a_stale_value_changes_nothing_and_says_what_is_there(
+def test_stale_expected_value_changes_nothing_and_reports_the_actual_value(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     head, first = work.head(), work.git("rev-parse", "HEAD~1").stdout.strip()
@@ -264,7 +264,9 @@ def test_many_mismatches_fit_into_one_answer(api: Api, pushed: str, work: WorkTr
     assert 1 <= len(error.detail(errors_pb2.ReferenceMismatch).mismatches) < 2000
 
 
-def test_a_partial_update_tells_each_ref_by_itself(api: Api, pushed: str, work: WorkTree) -> None:
+def test_partial_update_reports_a_status_for_each_ref(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     head, first = work.head(), work.git("rev-parse", "HEAD~1").stdout.strip()
     answer = api.call(
         api.refs.UpdateRefs,
@@ -285,7 +287,7 @@ def test_a_partial_update_tells_each_ref_by_itself(api: Api, pushed: str, work: 
     assert answer.results[2].conflicting_name == b"refs/heads/main"
 
 
-def test_a_repeated_request_gets_its_first_answer(api: Api, pushed: str, work: WorkTree) -> None:
+def test_retried_update_gets_its_original_result(api: Api, pushed: str, work: WorkTree) -> None:
     head = work.head()
     asked = request(pushed, update("refs/heads/once", head, ""), request_id=str(uuid.uuid4()))
     first = api.call(api.refs.UpdateRefs, asked)
@@ -294,7 +296,7 @@ def test_a_repeated_request_gets_its_first_answer(api: Api, pushed: str, work: W
     assert "refs/heads/once" not in refs_of(api.under_test.url(pushed))
 
 
-def test_an_unknown_outcome_has_its_own_reason_and_can_be_asked_again(
+def test_unknown_outcome_has_its_own_reason_and_can_be_retried(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     api.under_test.core.answers_lost = 1
@@ -341,14 +343,16 @@ def test_bad_updates_are_refused_before_they_are_proposed(
     assert refused(api, "no/such", update("refs/heads/x", head, "")).code == "NOT_FOUND"
 
 
-def test_a_name_conflict_is_typed(api: Api, pushed: str, work: WorkTree) -> None:
+def test_ref_name_conflict_has_a_typed_error_detail(api: Api, pushed: str, work: WorkTree) -> None:
     error = refused(api, pushed, update("refs/heads/main/below", work.head(), ""))
     assert (error.code, error.info.reason) == ("FAILED_PRECONDITION", "REFERENCE_NAME_CONFLICT")
     detail = error.detail(errors_pb2.ReferenceNameConflict)
     assert detail.conflicting_name == b"refs/heads/main"
 
 
-def test_any_old_value_may_be_overwritten(api: Api, pushed: str, work: WorkTree) -> None:
+def test_any_old_overwrites_a_ref_without_an_expected_value(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     first = work.git("rev-parse", "HEAD~1").stdout.strip()
     api.call(api.refs.UpdateRefs, request(pushed, update("refs/heads/main", first, any_old=True)))
     assert refs_of(api.under_test.url(pushed))["refs/heads/main"] == first

@@ -56,7 +56,7 @@ def test_creating_twice_is_refused_unless_it_is_the_same_request(api: Api, path:
     assert refused.info.metadata["conclusion"] == "rejected"
 
 
-def test_a_repeated_deletion_spares_the_successor(api: Api, path: str) -> None:
+def test_retried_deletion_spares_a_new_repository_at_the_same_path(api: Api, path: str) -> None:
     create(api, path)
     request = repository_pb2.DeleteRepositoryRequest(path=path, request_id=str(uuid.uuid4()))
     first = api.call(api.repositories.DeleteRepository, request)
@@ -70,7 +70,9 @@ def test_a_repeated_deletion_spares_the_successor(api: Api, path: str) -> None:
     assert api.refused(api.repositories.DeleteRepository, other).code == "NOT_FOUND"
 
 
-def test_a_deletion_spares_a_successor_that_it_has_not_checked(api, client, path, monkeypatch):
+def test_deletion_spares_a_repository_that_took_the_path_after_the_access_check(
+    api, client, path, monkeypatch
+):
     """Rights and rules were checked for the first repository, and the answer would name it."""
     first, repositories = create(api, path), api.under_test.edge.writes.repositories
     delete = repositories.delete
@@ -119,7 +121,7 @@ def test_paths_outside_the_namespace_are_refused(api: Api, bad: str) -> None:
         assert api.refused(method, request).code == "INVALID_ARGUMENT"
 
 
-def test_bad_fields_are_named(api: Api, path: str) -> None:
+def test_error_names_the_invalid_field(api: Api, path: str) -> None:
     request = repository_pb2.CreateRepositoryRequest(path=path, request_id="not-a-uuid")
     assert (
         "request_id must be a UUID" in api.refused(api.repositories.CreateRepository, request).text
@@ -141,7 +143,7 @@ def test_every_service_needs_a_token(api: Api, token: str | None) -> None:
     assert refused.code == "UNAUTHENTICATED"
 
 
-def test_health_and_reflection_need_none(api: Api) -> None:
+def test_health_and_reflection_need_no_token(api: Api) -> None:
     health = health_pb2_grpc.HealthStub(api.channel)
 
     def serving(service: str) -> bool:
@@ -164,7 +166,9 @@ def test_health_and_reflection_need_none(api: Api) -> None:
     assert {"quorepo.v1.RefService", "quorepo.v1.ClusterService", "grpc.health.v1.Health"} <= names
 
 
-def test_without_a_leader_everything_says_try_again(api: Api, path: str) -> None:
+def test_without_a_leader_calls_are_retryable_but_local_reads_and_status_work(
+    api: Api, path: str
+) -> None:
     create(api, path)
     api.under_test.core.has_leader = False
     try:
@@ -188,7 +192,9 @@ def test_without_a_leader_everything_says_try_again(api: Api, path: str) -> None
         api.under_test.core.has_leader = True
 
 
-def test_a_client_may_insist_on_the_revision_it_wrote(api: Api, path: str) -> None:
+def test_at_least_read_is_served_locally_or_refused_if_the_revision_is_not_reached(
+    api: Api, path: str
+) -> None:
     revision = create(api, path).revision
     before = api.under_test.core.read_indexes
     request = repository_pb2.GetRepositoryRequest(

@@ -25,7 +25,7 @@ def set_head(api: Api, path: str, **fields: Any) -> ref_pb2.SetHeadResponse:
 
 
 @pytest.mark.parametrize("version", [0, 1, 2])
-def test_detached_head_is_what_git_clones(
+def test_git_clone_checks_out_a_detached_head(
     api: Api, pushed: str, work: WorkTree, version: int, tmp_path: Any
 ) -> None:
     first = work.git("rev-parse", "HEAD~1").stdout.strip()
@@ -40,7 +40,9 @@ def test_detached_head_is_what_git_clones(
     assert "ref: refs/heads/main\tHEAD" in lines_of(api, pushed, version)
 
 
-def test_head_keeps_what_no_ref_has(api: Api, pushed: str, work: WorkTree) -> None:
+def test_detached_head_is_still_advertised_after_all_refs_are_deleted(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     """A commit that only a detached HEAD leads to can be fetched."""
     head = work.head()
     set_head(api, pushed, oid=head)
@@ -51,7 +53,9 @@ def test_head_keeps_what_no_ref_has(api: Api, pushed: str, work: WorkTree) -> No
     assert f"{head}\tHEAD" in lines_of(api, pushed, 2)
 
 
-def test_head_that_is_not_as_expected_stays(api: Api, pushed: str, work: WorkTree) -> None:
+def test_set_head_refuses_a_wrong_expected_value_or_an_invalid_target(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     request = ref_pb2.SetHeadRequest(
         repository=pushed, branch=b"other", expected_branch=b"refs/heads/third"
     )
@@ -76,7 +80,9 @@ def test_default_branch_may_be_unborn(api: Api, pushed: str) -> None:
     assert api.refused(api.refs.SetDefaultBranch, bad).code == "INVALID_ARGUMENT"
 
 
-def test_read_only_repository_refuses_a_push_by_name(api: Api, pushed: str, work: WorkTree) -> None:
+def test_read_only_repository_refuses_writes_and_says_why(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     update = PB.UpdateRepositoryRequest(path=pushed, description="frozen", read_only=True)
     api.call(api.repositories.UpdateRepository, update)
     found = api.call(api.repositories.GetRepository, PB.GetRepositoryRequest(path=pushed))
@@ -95,7 +101,9 @@ def test_read_only_repository_refuses_a_push_by_name(api: Api, pushed: str, work
     work.git("push", "--quiet", api.under_test.url(pushed), "main")
 
 
-def test_rename_is_seen_at_once_and_only_once(api: Api, pushed: str, work: WorkTree) -> None:
+def test_rename_takes_effect_at_once_and_is_idempotent(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     request = PB.RenameRepositoryRequest(
         request_id=str(uuid.uuid4()), path=pushed, new_path=f"{pushed}-renamed"
     )
@@ -138,7 +146,9 @@ def test_fork_shares_its_packs_until_it_diverges(api: Api, pushed: str, work: Wo
     assert api.refused(api.repositories.ForkRepository, taken).code == "ALREADY_EXISTS"
 
 
-def test_deleted_repository_is_listed_and_comes_back(api: Api, pushed: str, work: WorkTree) -> None:
+def test_deleted_repository_is_listed_and_can_be_undeleted(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     deleted = api.call(api.repositories.DeleteRepository, PB.DeleteRepositoryRequest(path=pushed))
     assert deleted.purge_time.seconds > 0
     listed = api.call(api.repositories.ListDeletedRepositories, PB.ListDeletedRepositoriesRequest())
@@ -163,7 +173,7 @@ def test_deleted_repository_is_listed_and_comes_back(api: Api, pushed: str, work
 
 
 @pytest.mark.parametrize("gone", ["renamed", "deleted"])
-def test_a_repeat_whose_repository_is_gone_is_told_that_it_was_applied(
+def test_retry_whose_repository_is_gone_gets_applied_before(
     api: Api, pushed: str, gone: str
 ) -> None:
     """ "Nothing happened" would be wrong; of another request for the path it is right."""
@@ -187,7 +197,7 @@ def test_a_repeat_whose_repository_is_gone_is_told_that_it_was_applied(
         assert api.call(api.repositories.UpdateRepository, request) == answer
 
 
-def test_a_repeat_in_a_batch_whose_repository_is_gone(
+def test_retried_batch_item_whose_repository_is_gone_gets_applied_before(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     update = ref_pb2.RefUpdate(name=b"refs/x/y", new_oid=work.head(), expected_old_oid="")
@@ -201,7 +211,9 @@ def test_a_repeat_in_a_batch_whose_repository_is_gone(
     assert "applied before" in told.error.message
 
 
-def test_a_repeated_creation_of_what_was_renamed_makes_nothing(api: Api, pushed: str) -> None:
+def test_retried_creation_after_a_rename_creates_no_second_repository(
+    api: Api, pushed: str
+) -> None:
     path = f"{pushed}-made"
     request = PB.CreateRepositoryRequest(request_id=str(uuid.uuid4()), path=path)
     api.call(api.repositories.CreateRepository, request)

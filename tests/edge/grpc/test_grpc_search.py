@@ -37,12 +37,12 @@ def search(api: Api, pattern: bytes, **fields: Any) -> list[tuple[bytes, int]]:
     return [(match.path, match.column) for match in answer.matches]
 
 
-def test_an_expression_with_many_ways_to_match_takes_no_time(api: Api) -> None:
+def test_regex_with_nested_quantifiers_does_not_backtrack_exponentially(api: Api) -> None:
     assert search(api, b"(x+x+)+y", regular_expression=True) == []
     assert search(api, b"(x+x+)+$", regular_expression=True) == [(b"a", 1)]
 
 
-def test_what_needs_more_than_its_budget_ends_alone(api: Api) -> None:
+def test_search_over_its_cpu_budget_fails_and_its_worker_survives(api: Api) -> None:
     """Its worker goes on: only the search is broken off."""
     workers = {worker.process.pid for worker in api.under_test.edge.pools.workers._idle}
     with pytest.raises(Refused) as caught:
@@ -56,7 +56,7 @@ def test_what_needs_more_than_its_budget_ends_alone(api: Api) -> None:
     assert {worker.process.pid for worker in api.under_test.edge.pools.workers._idle} == workers
 
 
-def test_others_search_while_one_expression_takes_for_ever(tmp_path: Path) -> None:
+def test_endless_search_does_not_block_other_searches(tmp_path: Path) -> None:
     """Also those of the same user, on a node with one worker for questions."""
     with serving_api(tmp_path / "node" / "data", api={"search_cpu_s": 1000}) as api:
         push(api, WorkTree(tmp_path / "work"))

@@ -51,7 +51,7 @@ def client_of(api, token=TOKEN, **options):
     return quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=token, **options)
 
 
-def test_a_node_without_a_url_names_the_cause(api, tmp_path):
+def test_enabling_the_tier_without_tier_url_is_refused_with_the_cause(api, tmp_path):
     with client_of(api) as client:
         client.repositories.create("plain")
         assert not client.tier.status().enabled
@@ -63,7 +63,7 @@ def test_a_node_without_a_url_names_the_cause(api, tmp_path):
             client.tier.evict("plain")
 
 
-def test_only_an_admin_of_all_enables_and_evicts(tiered, app):
+def test_only_a_root_admin_may_enable_the_tier_and_evict(tiered, app):
     for user in (add_user(tiered, "write"), add_user(tiered, "admin", app[0])):
         with client_of(tiered, user.token) as client:
             for call in (client.tier.enable, lambda: client.tier.evict(app[0])):
@@ -71,7 +71,7 @@ def test_only_an_admin_of_all_enables_and_evicts(tiered, app):
                     call()
 
 
-def test_a_pause_releases_no_file(tiered, admin, monkeypatch):
+def test_releasing_tier_files_is_refused_while_deletion_is_paused(tiered, admin, monkeypatch):
     server = tiered.under_test
     place = admin.call(tier_pb2.ListTierFilesRequest()).place
     request = tier_pb2.ReleaseTierFilesRequest(tier_id=place.tier_id, cluster_id=place.cluster_id)
@@ -98,7 +98,9 @@ def test_a_file_that_cannot_be_stored_is_named(tiered, admin, app, monkeypatch):
         admin.tier.evict(app[0])
 
 
-def test_a_file_is_stored_again_after_an_expiry_ended_the_epoch(tiered, admin, app, monkeypatch):
+def test_file_is_uploaded_again_if_the_tier_epoch_changed_meanwhile(
+    tiered, admin, app, monkeypatch
+):
     core, epochs = tiered.under_test.core, [99]
 
     async def store(request, timeout_s):
@@ -127,7 +129,7 @@ def test_a_push_during_the_eviction_is_stored_too(tiered, admin, app, monkeypatc
     assert admin.tier.status().stored_files == before + 2
 
 
-def test_a_node_that_keeps_files_fails_the_call(tiered, admin, app, monkeypatch, tmp_path):
+def test_eviction_fails_if_a_node_keeps_files_in_use(tiered, admin, app, monkeypatch, tmp_path):
     async def evict(request, timeout_s):
         return core_pb2.CoreEvictResponse(why_kept="it is in use")
 
@@ -212,7 +214,9 @@ def test_a_deleted_repository_with_lost_files_is_named_by_path_and_id(
         ({"is_slow": True}, "still loading from cold storage"),
     ],
 )
-def test_the_client_gets_the_cause_of_a_load(tiered, admin, app, monkeypatch, fault, cause):
+def test_client_gets_the_cause_of_a_failed_load_from_the_tier(
+    tiered, admin, app, monkeypatch, fault, cause
+):
     tier = tiered.under_test.core.tier
     admin.tier.evict(app[0])
     for name, value in fault.items():

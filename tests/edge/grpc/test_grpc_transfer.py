@@ -70,7 +70,9 @@ def address(path: str) -> str:
 # ---- the real git
 
 
-def test_push_clone_and_fetch(api: Api, work: WorkTree, path: str, tmp_path: Path) -> None:
+def test_git_pushes_clones_and_fetches_over_grpc(
+    api: Api, work: WorkTree, path: str, tmp_path: Path
+) -> None:
     through = Through(api)
     first = work.commit("first", {"a.txt": "a\n", "large.bin": bytes(range(256)) * 8192})
     pushed = through.git("push", address(path), "main", cwd=work.path)
@@ -88,7 +90,7 @@ def test_push_clone_and_fetch(api: Api, work: WorkTree, path: str, tmp_path: Pat
     assert shown == git("ls-remote", api.under_test.url(path)).stdout
 
 
-def test_long_negotiations_and_partial_clones(
+def test_long_negotiation_and_partial_clone_succeed(
     api: Api, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     """Many rounds of haves, and requests after the first one, on one connection of git's."""
@@ -108,7 +110,9 @@ def test_long_negotiations_and_partial_clones(
     assert (partial / "f2").read_text() == "2\n"
 
 
-def test_deletions_push_options_and_nothing_to_push(api: Api, work: WorkTree, path: str) -> None:
+def test_ref_deletion_push_options_and_up_to_date_push_succeed(
+    api: Api, work: WorkTree, path: str
+) -> None:
     through = Through(api)
     work.commit("first")
     through.git("push", address(path), "main", "HEAD:refs/heads/topic", cwd=work.path)
@@ -121,7 +125,9 @@ def test_deletions_push_options_and_nothing_to_push(api: Api, work: WorkTree, pa
     assert set(refs_of(api.under_test.url(path))) == {"HEAD", "refs/heads/main"}
 
 
-def test_a_refused_ref_and_an_atomic_push(api: Api, work: WorkTree, path: str) -> None:
+def test_refused_ref_fails_the_other_refs_only_in_an_atomic_push(
+    api: Api, work: WorkTree, path: str
+) -> None:
     through = Through(api)
     first = work.commit("first")
     through.git("push", address(path), "main", cwd=work.path)
@@ -153,7 +159,7 @@ def test_a_reader_fetches_and_does_not_push(
     assert "unknown token" in strange.git("ls-remote", address(path), check=False).stderr
 
 
-def test_a_repository_that_is_not_there(api: Api, path: str) -> None:
+def test_missing_repository_is_reported_to_git(api: Api, path: str) -> None:
     failed = Through(api).git("ls-remote", address(path), check=False)
     assert failed.returncode != 0
     assert f"repository '{path}' does not exist" in failed.stderr
@@ -239,7 +245,7 @@ def report(answer: bytes) -> list[str]:
     return [line.decode().rstrip("\n") for line in packets(banded) if line is not None]
 
 
-def test_a_hand_made_push_is_taken(api: Api, path: str) -> None:
+def test_hand_built_push_stream_is_accepted(api: Api, path: str) -> None:
     answer = push(api, path, commands(CREATE) + pack(blob_entry(BLOB)))
     assert report(answer) == ["unpack ok", f"ok {TAG_REF}"]
     assert refs_of(api.under_test.url(path)) == {TAG_REF: blob_id(BLOB)}
@@ -253,7 +259,7 @@ def push_as(api: Api, request_id: str, path: str, body: bytes) -> tuple[list[str
     return report(answer), trailer.revision if trailer.HasField("revision") else None
 
 
-def test_a_repeat_that_gets_no_slot_is_still_told_that_it_was_applied(tmp_path, path):
+def test_retried_push_gets_its_original_result_even_without_a_free_slot(tmp_path, path):
     request_id, body = str(uuid.uuid4()), commands(CREATE) + pack(blob_entry(BLOB))
     with serving_api(tmp_path / "data", push={"create_on_push": True, "wait_s": 0}) as api:
         first = push_as(api, request_id, path, body)
@@ -263,7 +269,9 @@ def test_a_repeat_that_gets_no_slot_is_still_told_that_it_was_applied(tmp_path, 
     assert first[0] == ["unpack ok", f"ok {TAG_REF}"]
 
 
-def test_every_answer_tells_the_revision(api: Api, work: WorkTree, path: str) -> None:
+def test_every_response_carries_the_repositorys_revision(
+    api: Api, work: WorkTree, path: str
+) -> None:
     """That of the repository after a push, and the one that a fetch shows."""
     upload = transfer_pb2.UploadPackRequest
 
@@ -294,9 +302,7 @@ def test_every_answer_tells_the_revision(api: Api, work: WorkTree, path: str) ->
     assert shown("ReceivePack", receive, stale) == 2, "refused: it is where it was"
 
 
-def test_a_push_that_is_repeated_is_done_once_and_answered_as_the_first_time(
-    api: Api, path: str
-) -> None:
+def test_retried_push_is_applied_once_and_gets_its_original_report(api: Api, path: str) -> None:
     """Also when others have pushed since, and when its answer was lost."""
     request_id, other = str(new_request_uuid()), blob_id(b"other\n")
     stale = "refs/tags/stale"
@@ -317,7 +323,7 @@ def test_a_push_that_is_repeated_is_done_once_and_answered_as_the_first_time(
     assert "stale info" in report(push(api, path, body))[1]
 
 
-def test_a_push_that_made_a_repository_makes_no_second_one(api: Api, path: str) -> None:
+def test_retried_first_push_does_not_recreate_a_deleted_repository(api: Api, path: str) -> None:
     request_id = str(new_request_uuid())
     body = commands(CREATE) + pack(blob_entry(BLOB))
     first = push_as(api, request_id, path, body)
@@ -341,7 +347,7 @@ def test_a_request_id_that_stands_for_another_push_is_refused(api: Api, path: st
 
 
 @pytest.mark.parametrize("kind", ["cut", "wrong digest", "large chunk", "header twice"])
-def test_a_stream_that_is_not_whole_changes_nothing(api: Api, path: str, kind: str) -> None:
+def test_truncated_or_malformed_push_stream_changes_nothing(api: Api, path: str, kind: str) -> None:
     """Also one of commands without a pack, which nothing else would tell from a whole one."""
     push(api, path, commands(CREATE) + pack(blob_entry(BLOB)))
     request = transfer_pb2.ReceivePackRequest
@@ -361,7 +367,7 @@ def test_a_stream_that_is_not_whole_changes_nothing(api: Api, path: str, kind: s
     assert refs_of(api.under_test.url(path)) == {TAG_REF: blob_id(BLOB)}
 
 
-def test_a_first_message_that_is_no_header_and_a_bad_path(api: Api) -> None:
+def test_stream_without_a_header_or_with_a_bad_path_is_refused(api: Api) -> None:
     kind = transfer_pb2.UploadPackRequest
     with pytest.raises(Refused, match="must be a header"):
         send(api, "UploadPack", iter([kind(chunk=b"x")]))
@@ -372,7 +378,9 @@ def test_a_first_message_that_is_no_header_and_a_bad_path(api: Api) -> None:
     assert refused.value.info.reason == "INVALID_ARGUMENT"
 
 
-def test_what_git_has_words_for_is_part_of_the_answer(api: Api, work: WorkTree, path: str) -> None:
+def test_git_protocol_error_is_returned_in_the_response_not_as_a_grpc_error(
+    api: Api, work: WorkTree, path: str
+) -> None:
     work.commit("first")
     work.git("push", "--quiet", api.under_test.url(path), "main")
     wanted = b"0011command=fetch0001" + b"0032want " + b"1" * 40 + b"\n" + b"0009done\n0000"
@@ -407,7 +415,7 @@ def test_a_push_whose_client_goes_away_leaves_nothing_behind(api: Api, path: str
     assert refused.value.info.reason == "NOT_FOUND"
 
 
-def test_a_proposed_push_goes_on_without_its_client(api: Api, path: str) -> None:
+def test_proposed_push_is_applied_although_its_client_disconnects(api: Api, path: str) -> None:
     under_test = api.under_test
     hold_commits(under_test)
     kind = transfer_pb2.ReceivePackRequest

@@ -123,7 +123,7 @@ def test_a_worker_that_finishes_just_before_the_cancel_leaves_no_file(api, monke
 
 
 @pytest.mark.parametrize("target", ["/a/b.git/raw/main/README", "/quorepo.v1.BlobService/ReadBlob"])
-def test_a_download_whose_client_keeps_up_does_not_block_its_front(api, monkeypatch, target):
+def test_fast_download_yields_to_the_event_loop_between_chunks(api, monkeypatch, target):
     """The edge would take that front for hung, and no revocation could end the download."""
     turns = []
     seen = []

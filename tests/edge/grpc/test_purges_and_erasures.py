@@ -15,7 +15,7 @@ def refusal(api, token=TOKEN, **fields):
     return api.refused(api.repositories.PurgeRepository, request, token).info.reason
 
 
-def test_a_purge_takes_only_one_name_of_a_deleted_repository(api, client, path):
+def test_purge_needs_either_the_id_or_the_path_of_a_deleted_repository(api, client, path):
     key = client.repositories.create(path).repository_id
     assert refusal(api, repository_id=key) == refusal(api, path=path) == "REPOSITORY_NOT_DELETED"
     assert refusal(api, repository_id="none") == refusal(api, path=f"{path}-not") == "NOT_FOUND"
@@ -24,7 +24,7 @@ def test_a_purge_takes_only_one_name_of_a_deleted_repository(api, client, path):
     assert refusal(api) == refusal(api, repository_id=key, path=path) == "INVALID_ARGUMENT"
 
 
-def test_only_an_admin_of_everything_learns_of_the_forks(api, client, team):
+def test_only_a_root_admin_is_shown_the_forks(api, client, team):
     path = client.repositories.create(f"{team}/app").path
     forks = {f"{team}-other/living": False, f"{team}-other/deleted": True}
     for fork in forks:
@@ -44,7 +44,7 @@ def test_a_node_that_is_behind_does_not_choose_what_to_purge(api, client, path, 
     assert refusal(api, path=path) == "UNAVAILABLE"
 
 
-def test_an_erasure_announces_no_loss_of_a_detached_heads_commit(api, client, path):
+def test_erasure_dry_run_does_not_count_a_detached_heads_commit_as_lost(api, client, path):
     client.repositories.create(path, default_branch="main")
     for branch in "main", "detached", "lost":
         actions = [FileAction("write", branch, branch.encode())]
@@ -60,7 +60,7 @@ def test_an_erasure_announces_no_loss_of_a_detached_heads_commit(api, client, pa
     assert not client.call(next_page).erasure.unreachable_objects, "only the first page walks"
 
 
-def test_a_finished_erasure_is_not_run_again_nor_passes_for_another_admins(api, client, path):
+def test_finished_erasure_is_not_rerun_and_another_admin_cannot_reuse_its_id(api, client, path):
     client.repositories.create(path)
     other, commands = add_user(api, "admin", "/").token, api.under_test.core.commands
     request = PruneRepositoryRequest(path=path, erase=True, request_id=str(new_request_uuid()))

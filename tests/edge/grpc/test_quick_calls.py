@@ -65,7 +65,7 @@ def actions_that_wait(monkeypatch):
     return found
 
 
-def test_no_quick_call_waits_for_a_callback_or_a_queue(api, tmp_path, actions_that_wait):
+def test_calls_marked_quick_never_wait_for_a_callback_or_a_queue(api, tmp_path, actions_that_wait):
     path, work, done = "team/app", WorkTree(tmp_path / "work"), {}
     url = api.under_test.url(path)
     build(work, *SHAPES["tags"](0))

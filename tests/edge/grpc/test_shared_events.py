@@ -152,7 +152,7 @@ async def test_one_watchers_failed_read_does_not_fail_the_others(error):
 
 
 @pytest.mark.parametrize("users", [1, 1000])
-async def test_a_crowd_sends_in_every_second_iteration_of_the_event_loop(users):
+async def test_many_watchers_are_paced_to_one_send_every_second_event_loop_iteration(users):
     pace = watch_admission.WatchPace()
     crowd = [asyncio.create_task(pace.of(f"user{n % users}")()) for n in range(1000)]
     late = asyncio.create_task(pace.of("late")())

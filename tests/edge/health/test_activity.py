@@ -167,7 +167,7 @@ def test_a_push_that_waits_for_a_callback_is_listed_and_cancelled(
     assert quorepo("top", "--cancel", seen.id).exit_code == 1
 
 
-def test_a_push_that_waits_for_a_slot_is_told_of_its_cancel(api, client, work, path, start_git):
+def test_cancelled_push_that_waits_for_a_slot_gets_the_message(api, client, work, path, start_git):
     work.commit("first")
     with api.under_test.push_slots_held():
         push = start_git("http", "push", "URL", "main")
@@ -201,7 +201,7 @@ def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
     assert eventually(lambda: refusals(client, path))[0][1:] == ("CANCELLED_BY_ADMIN", TOLD)
 
 
-def test_a_push_is_told_of_a_cancel_between_its_commands(api, client, path, monkeypatch):
+def test_push_cancelled_while_sending_its_commands_gets_the_message(api, client, path, monkeypatch):
     feed, fed, proceed = ReceivePackParser.feed, threading.Event(), threading.Event()
     monkeypatch.setattr(ReceivePackParser, "feed", lambda *given: fed.set() or feed(*given))
 
@@ -221,7 +221,7 @@ def test_a_push_is_told_of_a_cancel_between_its_commands(api, client, path, monk
     assert (answer.result().status, TOLD.encode() in answer.result().body) == (200, True)
 
 
-def test_a_push_that_has_proposed_runs_on_and_the_admin_is_told(
+def test_proposed_push_cannot_be_cancelled_and_the_admin_is_told(
     api, client, work, path, start_git, quorepo, monkeypatch
 ):
     create(api, path)
@@ -333,7 +333,7 @@ def test_an_import_is_listed_after_its_call_and_cancelled(api, client, work, pat
     assert not is_listed(client, seen)
 
 
-def test_the_bytes_of_every_door_count_for_the_repository(api, client, work, path, start_git):
+def test_bytes_of_every_protocol_are_counted_for_the_repository(api, client, work, path, start_git):
     work.commit("first", {"large": LARGE})
     (work.path / "other").write_bytes(LARGE[::-1])
     oid = hashlib.sha256(LARGE[::-1]).hexdigest()
@@ -360,7 +360,7 @@ def test_the_bytes_of_every_door_count_for_the_repository(api, client, work, pat
     assert 0 < own.cpu_s <= admin.cpu_s
 
 
-def test_a_users_text_stays_text(api, client, quorepo):
+def test_top_escapes_control_characters_in_user_supplied_names(api, client, quorepo):
     hostile = "\x1b[2J\nforged\u202e"
     for _ in range(100):  # makes it the busiest by requests
         api.refused(
@@ -373,14 +373,14 @@ def test_a_users_text_stays_text(api, client, quorepo):
     assert hostile in [each["name"] for each in shown["repositories"]]
 
 
-def test_only_an_admin_of_all_looks_and_cancels(api, endpoint):
+def test_only_a_root_admin_may_list_and_cancel_requests(api, endpoint):
     with Client(endpoint, token=add_user(api, "admin", "team/").token) as client:
         for call in (client.observation.activity, lambda: client.observation.cancel("n1/1")):
             with pytest.raises(errors.PermissionDenied):
                 call()
 
 
-def test_the_ticket_of_a_page_opens_the_list_and_no_other_call(api):
+def test_web_session_ticket_can_list_activity_but_not_cancel(api):
     edge, stub = api.under_test.edge, observation_pb2_grpc.ObservationServiceStub(api.channel)
 
     def as_visitor(token):
@@ -397,7 +397,7 @@ def test_the_ticket_of_a_page_opens_the_list_and_no_other_call(api):
         stub.CancelRequest(cancel, metadata=admin)
 
 
-def test_a_terminal_is_refreshed_until_ctrl_c(api, endpoint, tmp_path):
+def test_top_refreshes_the_terminal_until_ctrl_c(api, endpoint, tmp_path):
     ours, theirs = pty.openpty()
     environment = {"QUOREPO_TOKEN": TOKEN, "TERM": "xterm", "COLUMNS": "120", "LINES": "200"}
     arguments = ["env", "--default-signal=INT"]  # a background job inherits an ignored SIGINT

@@ -33,7 +33,7 @@ def test_a_node_with_a_leader_is_ready_and_one_without_is_not(server):
     assert ready(server)[0] == 200
 
 
-def test_a_node_below_the_base_level_is_ready_only_for_clones(server, monkeypatch):
+def test_node_in_an_unfinished_cluster_upgrade_is_ready_only_for_clones(server, monkeypatch):
     ask = server.core.status
 
     async def below_the_base(*args, **kwargs):
@@ -49,7 +49,9 @@ def test_a_node_below_the_base_level_is_ready_only_for_clones(server, monkeypatc
 
 
 @pytest.mark.parametrize(("is_copying", "status"), [(True, 200), (False, 503)])
-def test_a_copying_node_is_ready_again_after_an_election(server, monkeypatch, is_copying, status):
+def test_lagging_node_is_ready_after_an_election_only_if_it_is_copying_packs(
+    server, monkeypatch, is_copying, status
+):
     assert ready(server)[0] == 200
     lag = core_pb2.GroupLag(repository_ids=["large"], is_copying=is_copying)
     monkeypatch.setattr(server.core, "lag", lag)
@@ -61,7 +63,7 @@ def test_a_copying_node_is_ready_again_after_an_election(server, monkeypatch, is
     assert ready(server)[0] == 200
 
 
-def test_failing_reads_are_reported_to_health_and_leave_the_grpc_check_alone(server, monkeypatch):
+def test_failing_reads_fail_the_http_probe_but_not_the_grpc_check(server, monkeypatch):
     async def fail(*_, **__):
         raise Unavailable("too late")
 
@@ -81,7 +83,7 @@ def test_failing_reads_are_reported_to_health_and_leave_the_grpc_check_alone(ser
     assert ready(server)[0] == 200
 
 
-def test_a_slow_node_stays_in_the_balancer_only_while_it_serves_and_none_is_better(
+def test_slow_node_stays_ready_only_if_it_has_served_and_no_other_node_is_better(
     server, monkeypatch
 ):
     readiness, name = server.edge.health.readiness, server.edge.config.node.name
@@ -118,7 +120,7 @@ def test_a_slow_node_stays_in_the_balancer_only_while_it_serves_and_none_is_bett
     eventually(lambda: ready(server)[0] == 200)
 
 
-def test_those_who_ask_at_once_share_one_look(server, monkeypatch):
+def test_repeated_probes_share_one_cached_readiness_check(server, monkeypatch):
     monkeypatch.setattr("quorepo.rpc.edge.health.readiness._KEPT_S", 60.0)
     ready(server)
     before = server.core.read_indexes
@@ -127,7 +129,7 @@ def test_those_who_ask_at_once_share_one_look(server, monkeypatch):
     assert server.core.read_indexes == before
 
 
-def test_no_other_node_is_asked(server, monkeypatch):
+def test_readiness_check_queries_no_other_node(server, monkeypatch):
     alone, status = [], server.core.status
 
     async def noted(timeout_s=5.0, *, this_node_only=False):
@@ -139,9 +141,7 @@ def test_no_other_node_is_asked(server, monkeypatch):
     assert set(alone) == {True}, "one that hangs would delay the answer"
 
 
-def test_a_drained_node_leaves_the_balancer_unless_it_knows_that_it_is_the_last(
-    server, monkeypatch
-):
+def test_drained_node_is_not_ready_unless_it_is_the_last_to_accept_pushes(server, monkeypatch):
     readiness, name = server.edge.health.readiness, server.edge.config.node.name
     note_services = readiness.note_services
     serving, starting = Service(name, True, True), Service(name, False, False)

@@ -91,7 +91,7 @@ def test_a_probe_sends_no_credential_and_follows_no_redirect(proxy, status):
     assert proxy.seen == [("/git/healthz", "")]
 
 
-def test_a_refused_and_a_silent_connection_fail():
+def test_probe_fails_on_a_refused_connection_or_a_timeout():
     with socket.socket() as port:
         port.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{port.getsockname()[1]}"
@@ -144,11 +144,11 @@ def test_a_nodes_own_listener_is_not_probed(configure):
     ],
     ids=["never answered", "a proxy's restart", "an outage", "flapping"],
 )
-def test_the_state_changes_only_after_several_probes(configure, proxy, answers, expected):
+def test_url_state_changes_only_after_several_probes(configure, proxy, answers, expected):
     assert states(UrlProbe(configure(proxy.url(""))), proxy, answers) == expected
 
 
-def test_an_answer_is_remembered_across_a_restart_for_the_same_url(configure, proxy):
+def test_successful_probe_is_remembered_across_a_restart_for_the_same_url(configure, proxy):
     config = configure(proxy.url(""))
     states(UrlProbe(config), proxy, "+")
     restarted = UrlProbe(config)
@@ -158,7 +158,7 @@ def test_an_answer_is_remembered_across_a_restart_for_the_same_url(configure, pr
     assert states(restarted, proxy, "-") == "?"
 
 
-def test_health_and_the_metric_report_it_while_the_node_stays_ready(proxy, tmp_path):
+def test_url_that_is_down_shows_in_health_metrics_while_the_node_stays_ready(proxy, tmp_path):
     with serving_api(tmp_path / "data", advertise={"http_url": proxy.url("")}) as api:
         node = api.under_test
         (job,) = [one for one in node.edge.jobs() if one.name == "url probe"]

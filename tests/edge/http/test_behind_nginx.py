@@ -91,19 +91,19 @@ def test_git_clones_what_it_pushed(nginx, head, tmp_path):
     assert git("rev-parse", "main", cwd=tmp_path / "copy").stdout.strip() == head
 
 
-def test_git_takes_the_bundle(nginx, head, work):
+def test_git_accepts_a_bundle_downloaded_through_nginx(nginx, head, work):
     with connect(nginx) as connection:
         (work.path / "bundle").write_bytes(bundle(connection, TOKEN, head).read())
     assert head in work.git("bundle", "unbundle", "bundle").stdout
 
 
-def test_the_bundle_url_of_a_long_token_passes(api, nginx, head):
+def test_bundle_download_with_a_long_token_works_through_nginx(api, nginx, head):
     token = Platform(api, "proxied").token(groups="x" * 15_000)
     with connect(nginx) as connection, bundle(connection, token, head) as answer:
         assert answer.status == 200
 
 
-def test_lfs_files_go_both_ways_through_nginx(nginx, path, tmp_path):
+def test_lfs_upload_and_download_work_through_nginx(nginx, path, tmp_path):
     content = random.Random(2).randbytes(3_000_000)
     work = LfsTree(tmp_path / "work", environment=trusting(nginx))
     work.commit("first", {"file.bin": content})
@@ -113,7 +113,7 @@ def test_lfs_files_go_both_ways_through_nginx(nginx, path, tmp_path):
     assert (copy.path / "file.bin").read_bytes() == content
 
 
-def test_a_push_reaches_the_node_while_it_is_sent(api, client, nginx, path):
+def test_push_is_streamed_to_the_node_without_buffering(api, client, nginx, path):
     user = add_user(api, "write")
     headers = {"Authorization": f"Bearer {user.token}", "Content-Type": PUSH_TYPE}
 
@@ -128,7 +128,9 @@ def test_a_push_reaches_the_node_while_it_is_sent(api, client, nginx, path):
 
 
 @pytest.mark.parametrize("download", [fetch, bundle])
-def test_a_running_download_is_listed_and_ends_with_the_grant(api, client, nginx, head, download):
+def test_running_download_is_listed_and_aborted_when_its_grant_is_revoked(
+    api, client, nginx, head, download
+):
     user = add_user(api, "read", PATH)
     with connect(nginx) as connection:
         answer = download(connection, user.token, head)
@@ -158,7 +160,7 @@ def test_a_clone_is_counted_and_audited_with_its_clients_address(api, client, ng
 
 
 @pytest.mark.parametrize(("source", "named"), [("127.0.0.1", "192.0.2.1"), (PROXY_ADDRESS, "x")])
-def test_only_an_address_from_the_proxy_is_believed(api, client, head, source, named):
+def test_x_real_ip_is_trusted_only_from_the_proxy(api, client, head, source, named):
     user = add_user(api, "read", PATH)
     headers = {"Authorization": f"Bearer {user.token}", "X-Real-IP": named}
     direct = http.client.HTTPConnection(api.under_test.address, source_address=(source, 0))
@@ -168,7 +170,7 @@ def test_only_an_address_from_the_proxy_is_believed(api, client, head, source, n
     assert eventually(lambda: audited_clients(client, user.user)) == {source}
 
 
-def test_a_page_keeps_its_protective_headers(nginx):
+def test_web_page_keeps_its_content_security_policy_header(nginx):
     with connect(nginx) as connection:
         connection.request("GET", "/")
         assert "default-src" in connection.getresponse().headers["Content-Security-Policy"]

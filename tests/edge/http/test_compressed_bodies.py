@@ -91,7 +91,7 @@ def test_whole_streams_are_inflated_and_damaged_ones_refused(server, handlers, n
 
 @pytest.mark.parametrize("encoding", ["gzip", "x-gzip"])
 @pytest.mark.parametrize("name", HANDLERS)
-def test_input_that_inflates_to_nothing_is_refused_before_its_end(server, handlers, name, encoding):
+def test_endless_gzip_input_without_output_is_refused_early(server, handlers, name, encoding):
     method, target, kind, body = handlers(name)
     start = gzip.compress(b"")[:10]
     for sent in (
@@ -111,7 +111,7 @@ def test_input_that_inflates_to_nothing_is_refused_before_its_end(server, handle
                 assert is_refused(Answer(response))
 
 
-def test_a_deletion_is_reported_whatever_follows_it(server):
+def test_ref_deletion_succeeds_despite_garbage_after_the_gzip_stream(server):
     head = refs_of(server.url("app"))["refs/heads/doomed"]
     body = gzip.compress(commands(f"{head} {ZERO} refs/heads/doomed")) + b"trailer"
     headers = {"Content-Type": PUSH_TYPE, "Content-Encoding": "x-gzip"}

@@ -58,7 +58,7 @@ def answer_of(connection: socket.socket) -> bytes:
 
 
 @pytest.mark.parametrize("service", ["git-receive-pack", "git-upload-pack"])
-def test_an_unauthenticated_body_is_not_waited_for(
+def test_unauthenticated_request_gets_401_before_its_body_is_sent(
     strict: EdgeUnderTest, path: str, service: str
 ) -> None:
     for headers in (
@@ -72,7 +72,7 @@ def test_an_unauthenticated_body_is_not_waited_for(
 
 
 @pytest.mark.parametrize("service", ["git-receive-pack", "git-upload-pack"])
-def test_a_body_for_an_unknown_repository_is_not_waited_for(
+def test_request_for_an_unknown_repository_gets_404_before_its_body_is_sent(
     strict: EdgeUnderTest, path: str, service: str
 ) -> None:
     headers = (f"Authorization: {AUTHORIZATION}", "Content-Length: 90000")
@@ -81,7 +81,7 @@ def test_a_body_for_an_unknown_repository_is_not_waited_for(
 
 
 @pytest.mark.parametrize("expects", [False, True])
-def test_a_push_that_announces_too_much_is_not_waited_for(
+def test_oversized_content_length_gets_413_before_the_body_is_sent(
     strict: EdgeUnderTest, path: str, expects: bool
 ) -> None:
     headers = [f"Authorization: {AUTHORIZATION}", f"Content-Length: {GIB}"]
@@ -91,21 +91,21 @@ def test_a_push_that_announces_too_much_is_not_waited_for(
         assert answer_of(connection).startswith(b"HTTP/1.1 413 ")
 
 
-def test_an_unknown_encoding_is_named(strict: EdgeUnderTest, path: str) -> None:
+def test_unknown_content_encoding_gets_415_that_names_it(strict: EdgeUnderTest, path: str) -> None:
     headers = {"Content-Type": PUSH_TYPE, "Content-Encoding": "x-secret"}
     answer = request(strict, "POST", f"/{path}/git-receive-pack", b"0000", headers)
     assert answer.status == 415
     assert b"unsupported content encoding 'x-secret'" in answer.body
 
 
-def test_git_lfs_is_told_what_is_not_served(server: EdgeUnderTest, path: str) -> None:
+def test_unsupported_lfs_request_gets_501_with_a_message(server: EdgeUnderTest, path: str) -> None:
     """It took a 403 for missing rights."""
     answer = request(server, "POST", f"/{path}.git/info/lfs/other", b"{}")
     assert answer.status == 501
     assert json.loads(answer.body)["message"].startswith("this request is not part of the Git")
 
 
-def test_git_sees_the_status_when_it_announces_too_much(
+def test_git_shows_413_for_a_push_with_an_oversized_content_length(
     strict: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     strict.do(
@@ -120,7 +120,7 @@ def test_git_sees_the_status_when_it_announces_too_much(
     assert refs_of(strict.url(path)) == {}
 
 
-def test_git_is_told_the_limit_when_it_sends_in_chunks(
+def test_oversized_chunked_push_is_refused_with_the_name_of_the_limit(
     strict: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     strict.do(
@@ -154,7 +154,7 @@ def test_git_compresses_long_requests_and_sends_large_packs_in_chunks(
     assert len(refs_of(server.url(path))) == 42
 
 
-def test_a_push_may_be_compressed_too(
+def test_gzip_compressed_push_is_accepted(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     oid = work.commit("first")
@@ -170,7 +170,9 @@ def test_a_push_may_be_compressed_too(
     clone(server.url(path), tmp_path / "clone")
 
 
-def test_answers_are_never_cached(server: EdgeUnderTest, work: WorkTree, path: str) -> None:
+def test_git_responses_have_no_cache_headers(
+    server: EdgeUnderTest, work: WorkTree, path: str
+) -> None:
     """The headers of git's http-backend, on every kind of answer."""
     work.commit("first")
     work.git("push", "--quiet", server.url(path), "main")
@@ -185,7 +187,7 @@ def test_answers_are_never_cached(server: EdgeUnderTest, work: WorkTree, path: s
         assert answer.headers["Cache-Control"] == "no-cache, max-age=0, must-revalidate"
 
 
-def test_a_git_that_is_killed_stops_the_work_for_it(
+def test_killing_the_git_client_cancels_its_worker_job(
     server: EdgeUnderTest, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work.commit("first")
@@ -211,7 +213,9 @@ def test_a_git_that_is_killed_stops_the_work_for_it(
 
 
 @pytest.mark.parametrize("what", ["commands", "pack", "fetch"])
-def test_a_client_that_falls_silent_is_given_up(work: WorkTree, tmp_path: Path, what: str) -> None:
+def test_idle_client_times_out_and_its_upload_is_removed(
+    work: WorkTree, tmp_path: Path, what: str
+) -> None:
     """limits.request_idle_s: its slot is free again, and its upload gone."""
     config = edge_config(tmp_path / "data", limits={"request_idle_s": 0.3})
     body = {

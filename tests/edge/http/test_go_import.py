@@ -19,24 +19,24 @@ def library(server, work):
     return "go/group/lib"
 
 
-def test_a_package_is_in_the_longest_repository_above_it(server, library):
+def test_package_resolves_to_the_repository_with_the_longest_matching_path(server, library):
     root = f"{server.address}/{library}"
     for path in (f"/{library}", f"/{library}.git", f"/{library}/sub/package"):
         assert asked(server, path) == f"{root} git http://{root}.git"
 
 
-def test_nobody_learns_without_a_credential_whether_it_is_there(server, library):
+def test_anonymous_query_does_not_reveal_whether_a_repository_exists(server, library):
     for path in (f"/{library}/sub", "/go/group/nothing"):
         root = f"{server.address}/go/group"
         assert asked(server, path, authorized=False) == f"{root} git http://{root}.git"
 
 
-def test_behind_a_proxy_that_ends_tls_the_repository_is_https_too(server, library):
+def test_import_url_is_https_behind_a_tls_terminating_proxy(server, library):
     told = asked(server, f"/{library}", **{"X-Forwarded-Proto": "https", "Host": "git.example.com"})
     assert told == f"git.example.com/{library} git https://git.example.com/{library}.git"
 
 
-def test_a_path_stays_text_in_the_page(server):
+def test_path_is_html_escaped_in_the_page(server):
     told = asked(server, "/%22%3E%3Cscript%3E/x")
     assert "<" not in told
     assert "&quot;&gt;&lt;script&gt;" in told

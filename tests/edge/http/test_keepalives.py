@@ -96,7 +96,7 @@ def test_every_client_clones_and_pushes_after_keepalives(url, work, lag, client,
 
 @slow
 @pytest.mark.parametrize("version", VERSIONS)
-def test_waits_outlast_the_idle_timeouts_of_nginx_and_git_lfs(
+def test_keepalives_prevent_the_idle_timeouts_of_nginx_and_git_lfs(
     server, url, path, lag, tmp_path, version
 ):
     impatient = shipped_server(server.address).replace("read_timeout 1d", "read_timeout 2s")
@@ -145,7 +145,9 @@ class TestGitLfs:
         assert len(copies) == 1
         assert Lfs(server.address, path).download(b"content") == b"content"
 
-    def test_a_batch_outlasts_an_outage_after_keepalives(self, server, tree, path, monkeypatch):
+    def test_lfs_batch_request_survives_an_outage_after_keepalives(
+        self, server, tree, path, monkeypatch
+    ):
         confirm, errors = server.edge.replica.states.confirm, [Unavailable("the link broke")] * 2
 
         async def after_outage(*arguments):
@@ -159,7 +161,7 @@ class TestGitLfs:
         assert not errors
         assert Lfs(server.address, path).download(b"content") == b"content"
 
-    def test_a_late_refusal_fails_a_batch_and_a_lock(self, tree, lag):
+    def test_error_after_keepalives_fails_lfs_push_and_lock_commands(self, tree, lag):
         lag(0.1, Unavailable("the link broke"))
         for command in ("push origin main", "lock a.bin", "locks"):
             done = tree.git("-c", "lfs.locksverify=false", "lfs", *command.split(), check=False)

@@ -73,7 +73,7 @@ def posting(
         yield connection
 
 
-def test_a_client_that_reads_nothing_loses_its_connection_and_its_answer(
+def test_client_that_never_reads_times_out_and_its_response_file_is_removed(
     tmp_path: Path, work: WorkTree
 ) -> None:
     """limits.request_idle_s"""
@@ -107,7 +107,7 @@ def full_disk(path: Path) -> DiskReserve:
     return DiskReserve(path, MIB, statvfs=lambda _path: nothing)
 
 
-def test_answers_in_files_leave_the_reserve_and_other_reads_go_on(
+def test_low_disk_space_refuses_only_fetches_that_need_a_new_response_file(
     stored: EdgeUnderTest, work: WorkTree, path: str, request: pytest.FixtureRequest
 ) -> None:
     oid = work.commit("large", {"noise": os.urandom(3 * MIB), "small": b"x"})
@@ -127,7 +127,7 @@ def test_answers_in_files_leave_the_reserve_and_other_reads_go_on(
     assert stored.fetch_files() == []
 
 
-async def test_an_answer_that_grows_into_the_reserve_is_given_up(tmp_path: Path) -> None:
+async def test_response_file_that_grows_into_the_disk_reserve_is_aborted(tmp_path: Path) -> None:
     cache = FetchCache(FetchFiles(tmp_path), 0)
     file = tmp_path / "answer"
     ended = asyncio.Event()
@@ -144,9 +144,7 @@ async def test_an_answer_that_grows_into_the_reserve_is_given_up(tmp_path: Path)
     assert ended.is_set()
 
 
-def test_a_push_that_arrives_too_slowly_gives_its_place_to_others(
-    tmp_path: Path, work: WorkTree
-) -> None:
+def test_too_slow_push_is_aborted_and_frees_its_slot(tmp_path: Path, work: WorkTree) -> None:
     """limits.request_bytes_per_s_min"""
     (tmp_path / "n").mkdir()
     start = commands(f"{ZERO} {'1' * 40} refs/heads/slow") + b"PACK"
@@ -190,7 +188,7 @@ def test_a_push_that_arrives_too_slowly_gives_its_place_to_others(
         ([(10, 10_300)] * 50 + [(10, 10_100)] * 50, False),
     ],
 )
-async def test_a_pace_is_checked_after_two_minutes(
+async def test_minimum_upload_rate_is_enforced_after_two_minutes(
     monkeypatch: pytest.MonkeyPatch, pieces: list[tuple[int, int]], is_borne: bool
 ) -> None:
     """`pieces`: seconds that each was waited for, and its bytes."""
@@ -210,7 +208,7 @@ async def test_a_pace_is_checked_after_two_minutes(
             now_s += 1000  # of our own: not the client's fault
 
 
-async def test_large_bodies_under_way_are_bounded_together(
+async def test_concurrent_large_request_bodies_share_one_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(uploads, "_BODIES_BYTES_MAX", 3 * MIB)

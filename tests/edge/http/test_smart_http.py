@@ -14,7 +14,7 @@ from support.waiting import PATIENCE_S, eventually
 
 
 @pytest.mark.parametrize("service", ["git-upload-pack", "git-receive-pack"])
-def test_without_a_credential_nobody_gets_past_401_and_raft_is_not_asked(
+def test_missing_or_wrong_credential_gets_401_without_a_raft_read(
     server: EdgeUnderTest, path: str, service: str
 ) -> None:
     before = server.core.read_indexes
@@ -55,14 +55,18 @@ def test_a_bearer_token_works(server: EdgeUnderTest, path: str) -> None:
     assert answer.headers["Pragma"] == "no-cache"
 
 
-def test_advertising_to_a_push_creates_nothing(server: EdgeUnderTest, path: str) -> None:
+def test_ref_advertisement_for_a_push_creates_no_repository(
+    server: EdgeUnderTest, path: str
+) -> None:
     before = len(server.core.commands)
     answer = request(server, "GET", f"/{path}/info/refs?service=git-receive-pack")
     assert b"capabilities^{}" in answer.body
     assert len(server.core.commands) == before
 
 
-def test_an_unknown_repository_is_a_text_that_git_shows(server: EdgeUnderTest, path: str) -> None:
+def test_unknown_repository_gets_404_with_a_message_that_git_shows(
+    server: EdgeUnderTest, path: str
+) -> None:
     answer = request(server, "GET", f"/{path}/info/refs?service=git-upload-pack")
     assert answer.status == 404
     assert answer.headers["Content-Type"].startswith("text/plain")
@@ -97,7 +101,7 @@ def test_an_unknown_repository_is_a_text_that_git_shows(server: EdgeUnderTest, p
         ("GET", "/" + "a" * 300 + "/info/refs?service=git-upload-pack", 400),
     ],
 )
-def test_what_is_no_git_request_is_answered_clearly(
+def test_non_git_request_gets_a_plain_text_error(
     server: EdgeUnderTest, method: str, target: str, status: int
 ) -> None:
     answer = request(server, method, target)
@@ -134,7 +138,9 @@ def test_health_needs_no_credential(server: EdgeUnderTest) -> None:
     assert (answer.status, answer.body) == (200, b"ok\n")
 
 
-def test_a_probe_is_answered_empty_without_touching_raft(server: EdgeUnderTest, path: str) -> None:
+def test_empty_probe_push_gets_an_empty_200_without_a_raft_read(
+    server: EdgeUnderTest, path: str
+) -> None:
     before = server.core.read_indexes
     answer = request(
         server, "POST", f"/{path}/git-receive-pack", b"0000", {"Content-Type": PUSH_TYPE}
@@ -203,7 +209,7 @@ def test_expect_100_continue_is_answered_after_authentication(
         assert connection.recv(4096).startswith(b"HTTP/1.1 200 ")
 
 
-def test_an_http_1_0_client_is_not_told_to_continue(server, work, path):
+def test_http_1_0_client_gets_no_100_continue(server, work, path):
     """It knows one answer: the first (RFC 9110, 10.1.1)."""
     oid = work.commit("first")
     work.git("push", server.url(path), "main")
@@ -227,7 +233,7 @@ def test_large_and_chunked_bodies_work_with_curl_options(
     assert oid in work.git("ls-remote", server.url(path)).stdout
 
 
-def test_metrics_are_served_with_and_without_a_core(
+def test_metrics_are_served_even_when_the_raft_core_is_down(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     import urllib.request
@@ -250,7 +256,7 @@ def test_metrics_are_served_with_and_without_a_core(
         server.core.has_leader = True
 
 
-def test_a_session_ends_with_its_last_command_and_git_begins_another(
+def test_connection_closes_at_the_command_limit_and_git_reconnects(
     tmp_path: Path, work: WorkTree
 ) -> None:
     config = edge_config(tmp_path / "node" / "data", limits={"session_commands_max": 2})
@@ -280,7 +286,7 @@ def test_a_session_ends_with_its_last_command_and_git_begins_another(
         b"GET /r/info/refs HTTP/1.1\r\nHost: h\r\nX: " + b"a" * 40_000 + b"\r\n\r\n",
     ],
 )
-def test_what_is_no_http_is_one_line_of_the_log_and_no_error(
+def test_malformed_http_is_logged_as_one_info_line(
     server: EdgeUnderTest, caplog: pytest.LogCaptureFixture, head: bytes
 ) -> None:
     host, port = server.address.split(":")

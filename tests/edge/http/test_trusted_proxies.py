@@ -45,7 +45,9 @@ def audited(client, path, user):
         ("git", PROXY_ADDRESS, OUTSIDER, OUTSIDER),
     ],
 )
-def test_over_http(api, client, path, user, door, source, real_ip, expected):
+def test_audit_uses_the_forwarded_http_client_address_only_from_a_trusted_proxy(
+    api, client, path, user, door, source, real_ip, expected
+):
     url, body = {
         "git": (f"/{path}/info/refs?service=git-upload-pack", None),
         "page": (f"/{path}.git/", None),
@@ -71,7 +73,9 @@ def test_over_http(api, client, path, user, door, source, real_ip, expected):
     assert eventually(lambda: audited(client, path, user)) == {expected}
 
 
-def test_over_grpc(endpoint, client, path, user):
+def test_audit_uses_the_forwarded_grpc_client_address_behind_a_trusted_proxy(
+    endpoint, client, path, user
+):
     hops = [("x-forwarded-for", one) for one in (FORGED, f"{FORGED}, {CLIENT}, {PROXY}")]
     with grpc.insecure_channel(endpoint) as channel:
         repository_pb2_grpc.RepositoryServiceStub(channel).GetRepository(
@@ -93,12 +97,12 @@ def test_over_grpc(endpoint, client, path, user):
         ("unix:", FORGED, "unix:"),
     ],
 )
-def test_headers_as_proxies_write_them(peer, header, expected):
+def test_client_address_is_parsed_from_common_forwarded_header_formats(peer, header, expected):
     assert TrustedProxies(["10.0.0.0/8", "fd00::/8"]).client(peer, [header]) == expected
     assert TrustedProxies([]).client(peer, [header]) == peer
 
 
 @pytest.mark.parametrize("entry", ["proxy.example", "10.0.0.1/8"])
-def test_a_wrong_entry_is_named(tmp_path, entry):
+def test_invalid_trusted_proxy_entry_is_named_in_the_config_error(tmp_path, entry):
     with pytest.raises(ValueError, match=rf"listen.trusted_proxies\n.*{entry}"):
         edge_config(tmp_path, listen={"trusted_proxies": [entry]})

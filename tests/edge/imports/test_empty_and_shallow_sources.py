@@ -24,7 +24,7 @@ def only_protocol_0(handler):
 
 
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
-def test_an_empty_source_gives_its_default_branch_and_object_format(
+def test_import_of_an_empty_source_keeps_its_default_branch_and_object_format(
     api, client, path, tmp_path, object_format
 ):
     options = ("--initial-branch=trunk", f"--object-format={object_format}")
@@ -42,7 +42,7 @@ def test_an_empty_source_gives_its_default_branch_and_object_format(
     assert begin(api, path, source.url("empty.git"), done.request_id).revision == done.revision
 
 
-def test_an_empty_source_that_names_no_branch_leaves_head_to_the_first_push(
+def test_first_push_sets_head_if_the_empty_source_named_no_branch(
     api, client, path, history, tmp_path
 ):
     git("init", "--quiet", "--bare", "--initial-branch=old", str(tmp_path / "empty.git"))
@@ -69,7 +69,7 @@ def test_a_source_without_side_band_is_imported(api, path, source):
     assert refs_of(api.under_test.url(path))["HEAD"] == refs_of(folder)["HEAD"]
 
 
-def test_a_source_with_only_a_detached_head_is_not_empty(api, path, source):
+def test_import_of_a_source_with_only_a_detached_head_fails(api, path, source):
     folder = source.root / "app.git"
     head = git("rev-parse", "HEAD", cwd=folder).stdout.strip()
     git("update-ref", "--no-deref", "HEAD", head, cwd=folder)
@@ -93,7 +93,9 @@ def test_a_bundle_without_refs_and_objects_gives_an_empty_repository(client, pat
 
 
 @pytest.mark.parametrize("way", ["import", "bundle"])
-def test_the_copy_of_an_undecided_source_takes_sha256(api, client, path, tmp_path, way):
+def test_import_of_an_empty_sha1_source_still_accepts_a_sha256_push(
+    api, client, path, tmp_path, way
+):
     if way == "bundle":
         pack = b"PACK\0\0\0\2\0\0\0\0"
         client.imports.from_bundle(
@@ -110,7 +112,9 @@ def test_the_copy_of_an_undecided_source_takes_sha256(api, client, path, tmp_pat
     assert client.repositories.get(path).object_format == "sha256"
 
 
-def test_a_shallow_source_is_named_unless_it_has_everything(api, client, path, history, tmp_path):
+def test_shallow_source_is_refused_unless_its_history_is_complete(
+    api, client, path, history, tmp_path
+):
     for name, branch in (("cut.git", "trunk"), ("whole.git", "main")):
         arguments = ("--quiet", "--bare", "--depth=1", f"--branch={branch}")
         git("clone", *arguments, history.path.as_uri(), str(tmp_path / name))

@@ -37,7 +37,9 @@ def setting(path):
     return f'[git.fsck]: "{path}" = {{ hasDotgit = "warn" }}'
 
 
-def test_a_refused_bundle_names_a_setting_that_works(client, allow, work, flawed, path, tmp_path):
+def test_refused_bundle_names_the_setting_that_allows_it(
+    client, allow, work, flawed, path, tmp_path
+):
     work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
     with pytest.raises(errors.ApiError) as caught:
         client.imports.from_bundle(path, tmp_path / "bundle")
@@ -48,7 +50,7 @@ def test_a_refused_bundle_names_a_setting_that_works(client, allow, work, flawed
     assert [ref.oid for ref in client.refs.list(path)] == [flawed]
 
 
-def test_a_refused_import_names_a_setting_that_works(api, allow, work, flawed, path, tmp_path):
+def test_refused_import_names_the_setting_that_allows_it(api, allow, work, flawed, path, tmp_path):
     bare_clone(work.path, tmp_path / "served" / "app.git")
     with backend(tmp_path / "served") as source:
         assert setting(path) in failed(api, path, source.url("app.git")).error_message
@@ -57,7 +59,9 @@ def test_a_refused_import_names_a_setting_that_works(api, allow, work, flawed, p
         imported(api, path, source.url("app.git"))
 
 
-def test_a_separate_fork_may_have_what_its_source_may(api, client, allow, work, flawed, path):
+def test_separate_fork_accepts_the_flawed_objects_allowed_for_its_source(
+    api, client, allow, work, flawed, path
+):
     allow(path)
     work.git("push", api.under_test.url(path), "main")
 

@@ -34,16 +34,18 @@ SECRET = "Basic c2VjcmV0OnNlY3JldA=="
         *("2002:0a00:0001::", "2001:0:4136:e378:8000:63bf:3fff:fdd2", "fec0::1"),
     ],
 )  # fmt: skip
-def test_addresses_that_are_not_public(address: str) -> None:
+def test_private_and_reserved_addresses_are_not_public(address: str) -> None:
     assert not is_public(address)
 
 
-def test_addresses_that_are_public() -> None:
+def test_global_ipv4_and_ipv6_addresses_are_public() -> None:
     for address in ("8.8.8.8", "2606:4700::1111", "64:ff9b::8.8.8.8", "::ffff:8.8.8.8"):
         assert is_public(address)
 
 
-def test_by_default_only_https_to_public_addresses(api: Api, path: str, source: Backend) -> None:
+def test_by_default_imports_allow_only_https_to_public_addresses(
+    api: Api, path: str, source: Backend
+) -> None:
     configure(api, **ImportsSection().model_dump())
     plain = api.refused(
         api.imports.ImportRepository,
@@ -58,7 +60,7 @@ def test_by_default_only_https_to_public_addresses(api: Api, path: str, source: 
     assert source.seen == []
 
 
-def test_https_with_a_certificate_that_is_trusted_and_one_that_is_not(
+def test_https_import_needs_a_trusted_certificate_and_follows_no_redirect_to_http(
     api: Api, history: WorkTree, path: str, tmp_path: Path
 ) -> None:
     """Also: a redirect that leads from https to http is not followed."""
@@ -97,7 +99,7 @@ def test_https_with_a_certificate_that_is_trusted_and_one_that_is_not(
         assert "a scheme that is not allowed" in downgraded.error_message
 
 
-def test_what_was_checked_is_connected_to_and_a_name_is_asked_once(
+def test_host_is_resolved_once_per_connection_to_prevent_dns_rebinding(
     source: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A name whose address changes between the look and the connection (DNS rebinding)."""
@@ -152,14 +154,14 @@ def test_a_redirect_to_another_scheme_is_not_followed(
         *("https://h:99999/a", "https://h/a\nb", "https://h/\\a", "https://h/ä", "https://[::1/a"),
     ],
 )  # fmt: skip
-def test_urls_that_are_refused_at_once(api: Api, path: str, url: str) -> None:
+def test_invalid_source_url_is_refused_immediately(api: Api, path: str, url: str) -> None:
     error = api.refused(
         api.imports.ImportRepository, PB.ImportRepositoryRequest(path=path, url=url)
     )
     assert error.code == "INVALID_ARGUMENT"
 
 
-def test_the_authorization_reaches_its_origin_only_and_no_log(
+def test_authorization_header_is_sent_only_to_its_origin_and_never_logged(
     api: Api, path: str, source: Backend, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     caplog.set_level(logging.DEBUG)

@@ -14,7 +14,9 @@ PB = import_pb2
 STATES = PB.LongRunningOperation.State
 
 
-def test_limits_are_named(api: Api, path: str, source: Backend) -> None:
+def test_import_that_exceeds_a_limit_fails_with_the_name_of_the_limit(
+    api: Api, path: str, source: Backend
+) -> None:
     url = source.url("app.git")
     configure(api, bytes_max=100_000)
     assert "imports.bytes_max" in failed(api, path, url).error_message
@@ -44,7 +46,9 @@ def endless(source: Backend) -> None:
     source.instead = redirect
 
 
-def test_more_imports_at_a_time_than_the_limit(api: Api, path: str, source: Backend) -> None:
+def test_import_beyond_the_concurrency_limit_is_refused(
+    api: Api, path: str, source: Backend
+) -> None:
     configure(api, concurrent_max=1)
     asked, proceed = hanging(source)
     try:
@@ -61,7 +65,7 @@ def test_more_imports_at_a_time_than_the_limit(api: Api, path: str, source: Back
     assert end_of(api, operation).state == STATES.STATE_DONE
 
 
-def test_a_node_that_is_drained_begins_no_import(api: Api, path: str, source: Backend) -> None:
+def test_drained_node_refuses_new_imports(api: Api, path: str, source: Backend) -> None:
     slots = api.under_test.edge.pools.push_slots
     api.under_test.core.draining = True
     try:
@@ -76,7 +80,9 @@ def test_a_node_that_is_drained_begins_no_import(api: Api, path: str, source: Ba
         eventually(lambda: not slots.drained, timeout_s=60, what="the edge knows")
 
 
-def test_refs_without_end_meet_the_limit_of_memory(api: Api, path: str, source: Backend) -> None:
+def test_endless_ref_advertisement_hits_the_memory_limit(
+    api: Api, path: str, source: Backend
+) -> None:
     """Half a gigabyte of refs before any pack."""
     configure(api, memory_bytes_max=96 * 2**20, timeout_s=300)
     line = b"%040d refs/heads/%0900d\n"
@@ -101,7 +107,9 @@ def test_refs_without_end_meet_the_limit_of_memory(api: Api, path: str, source: 
     assert "imports.memory_bytes_max" in operation.error_message
 
 
-def test_servers_that_are_none_of_git(api: Api, path: str, source: Backend) -> None:
+def test_import_from_a_non_git_server_fails_as_source_failed(
+    api: Api, path: str, source: Backend
+) -> None:
     kinds = {"Content_Type": "application/x-git-upload-pack-advertisement"}
     answers: list[tuple[int, bytes, dict[str, str]]] = [
         (200, b"<html>", {"Content_Type": "text/html"}),
@@ -135,6 +143,6 @@ def test_servers_that_are_none_of_git(api: Api, path: str, source: Backend) -> N
     assert "nothing was made" in nobody.error_message
 
 
-def test_who_may_not_create_may_not_import(api: Api, path: str) -> None:
+def test_unauthenticated_import_is_refused(api: Api, path: str) -> None:
     request = PB.ImportRepositoryRequest(path=path, url="https://h/a")
     assert api.refused(api.imports.ImportRepository, request, token=None).code == "UNAUTHENTICATED"

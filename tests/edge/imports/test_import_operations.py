@@ -47,7 +47,7 @@ def other_node(folder: Path, address: str) -> Iterator[Api]:
         yield other
 
 
-def test_any_node_asks_the_one_that_runs_the_import(
+def test_get_and_cancel_are_forwarded_to_the_node_that_runs_the_import(
     api: Api, path: str, source: Backend, tmp_path: Path
 ) -> None:
     """Progress, the wait for its end, and its cancellation; as the caller, not as the node."""
@@ -77,7 +77,7 @@ def test_any_node_asks_the_one_that_runs_the_import(
     assert not exists(api, path)
 
 
-def test_an_operation_of_a_node_that_does_not_answer_names_that_node(
+def test_operation_lookup_names_the_owning_node_if_that_is_unreachable(
     api: Api, tmp_path: Path
 ) -> None:
     request = PB.GetOperationRequest(name=f"n1/00000000/{new_request_uuid()}")
@@ -91,7 +91,7 @@ def test_an_operation_of_a_node_that_does_not_answer_names_that_node(
         assert "n9 is not a member" in n2.refused(n2.imports.GetOperation, request).text
 
 
-def test_a_question_that_was_passed_on_is_not_passed_on_again(tmp_path: Path) -> None:
+def test_forwarded_query_is_not_forwarded_again(tmp_path: Path) -> None:
     """A registered address that leads to the wrong node, here to n2 itself, makes no loop."""
     request = PB.GetOperationRequest(name=f"n1/00000000/{new_request_uuid()}")
     with other_node(tmp_path, "127.0.0.1:1") as n2:
@@ -104,7 +104,7 @@ def test_a_question_that_was_passed_on_is_not_passed_on_again(tmp_path: Path) ->
         assert n2.refused(n2.imports.GetOperation, request).code == "NOT_FOUND"
 
 
-def test_a_token_does_not_leave_the_machine_in_the_clear(
+def test_token_is_not_forwarded_to_a_remote_node_without_tls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened: list[str] = []

@@ -30,7 +30,7 @@ def sees(api, operation, user):
     return is_listed
 
 
-def test_a_running_import_belongs_to_its_caller_and_ends_with_the_grant(api, source):
+def test_running_import_is_hidden_from_other_writers_and_fails_on_grant_revocation(api, source):
     team = unique("team")
     user, colleague, lead = (add_user(api, r, f"{team}/") for r in ("write", "write", "admin"))
     call, (_asked, proceed) = importing(api, source, team), hanging(source)
@@ -48,7 +48,7 @@ def test_a_running_import_belongs_to_its_caller_and_ends_with_the_grant(api, sou
     assert not exists(api, f"{team}/app")
 
 
-def test_a_repeated_import_finishes_the_grant_of_its_creator(api, source, monkeypatch):
+def test_retried_import_completes_the_missing_grant_for_its_creator(api, source, monkeypatch):
     team = unique("team")
     user, reader = (add_user(api, role, f"{team}/") for role in ("write", "read"))
     outsider, (method, request) = add_user(api, "admin", "else/"), importing(api, source, team)

@@ -59,7 +59,9 @@ def test_sha256_is_imported_too(api: Api, path: str, tmp_path: Path) -> None:
         assert refs_of(api.under_test.url(path)) == refs_of(source.url("long.git"))
 
 
-def test_a_damaged_source_makes_nothing(api: Api, path: str, source: Backend) -> None:
+def test_corrupt_pack_from_the_source_fails_the_import(
+    api: Api, path: str, source: Backend
+) -> None:
     """The pack is checked as that of a push: here one byte of it was changed on its way."""
     pack = bytearray()
 
@@ -85,7 +87,7 @@ def test_a_damaged_source_makes_nothing(api: Api, path: str, source: Backend) ->
     assert operation.error_reason == "CORRUPT_PACK"
 
 
-def test_a_repeated_request_is_the_same_operation_and_a_later_one_finds_it_done(
+def test_retry_with_the_same_request_id_returns_the_same_operation(
     api: Api, path: str, source: Backend
 ) -> None:
     request_id = str(new_request_uuid())
@@ -104,7 +106,7 @@ def test_a_repeated_request_is_the_same_operation_and_a_later_one_finds_it_done(
     assert other.code == "ALREADY_EXISTS"
 
 
-def test_a_node_that_was_started_again_tells_what_was_done_and_what_was_not(
+def test_restarted_node_reports_finished_imports_as_done_and_others_as_not_found(
     api: Api, path: str, source: Backend
 ) -> None:
     """The name of another start of the node stands for one that this process never saw."""
@@ -126,7 +128,7 @@ def test_a_node_that_was_started_again_tells_what_was_done_and_what_was_not(
     assert bad.code == "INVALID_ARGUMENT"
 
 
-def test_an_outcome_that_is_not_known_is_settled_by_the_same_request(
+def test_retry_with_the_same_request_id_resolves_an_unknown_outcome(
     api: Api, path: str, source: Backend
 ) -> None:
     request_id = str(new_request_uuid())
@@ -137,7 +139,7 @@ def test_an_outcome_that_is_not_known_is_settled_by_the_same_request(
     assert imported(api, path, source.url("app.git"), request_id=request_id).revision.counter == 1
 
 
-def test_a_failure_that_nobody_foresaw_ends_the_import_and_is_counted(
+def test_unexpected_exception_fails_the_import_and_is_counted(
     api: Api, path: str, source: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     edge = api.under_test.edge
@@ -154,7 +156,7 @@ def test_a_failure_that_nobody_foresaw_ends_the_import_and_is_counted(
 
 
 @pytest.mark.parametrize("answers_lost", [0, 1], ids=["done", "failed"])
-def test_an_ended_import_keeps_neither_its_refs_nor_its_credential(api, path, source, answers_lost):
+def test_finished_import_frees_its_refs_and_credential_from_memory(api, path, source, answers_lost):
     def kept():
         gc.collect()
         kinds = Fetched, RefChange, Source
@@ -169,7 +171,7 @@ def test_an_ended_import_keeps_neither_its_refs_nor_its_credential(api, path, so
     eventually(lambda: kept().keys() <= before.keys(), timeout_s=20, what="freed memory")
 
 
-def test_the_source_sends_deltas_in_their_short_form(api, work, path, tmp_path):
+def test_imported_pack_uses_offset_deltas(api, work, path, tmp_path):
     for end in (500, 501):
         work.commit("grow", {"numbers": str(list(range(end)))})
     bare_clone(work.path, tmp_path / "served/app.git")

@@ -36,7 +36,9 @@ def url(source: Backend, history: WorkTree) -> str:
     return source.url("many.git")
 
 
-def test_an_import_brings_all_refs_and_is_done_permanently(api: Api, path: str, url: str) -> None:
+def test_import_copies_all_refs_and_is_still_reported_done_after_a_restart(
+    api: Api, path: str, url: str
+) -> None:
     request_id = str(new_request_uuid())
     done = imported(api, path, url, request_id=request_id)
     theirs = refs_of(url)
@@ -48,7 +50,9 @@ def test_an_import_brings_all_refs_and_is_done_permanently(api: Api, path: str, 
     assert (told.state, told.path, told.revision) == (done.state, path, done.revision)
 
 
-def test_an_import_that_fails_halfway_is_told_as_failed(api: Api, path: str, url: str) -> None:
+def test_import_that_fails_halfway_is_reported_as_failed_and_can_be_retried(
+    api: Api, path: str, url: str
+) -> None:
     request_id, core = str(new_request_uuid()), api.under_test.core
     core.transactions_lost = 1
     assert failed(api, path, url, request_id=request_id).error_reason == "UNAVAILABLE"
@@ -73,7 +77,7 @@ def test_the_log_line_says_whether_a_retry_may_succeed(api, path, source, caplog
     assert change_line(caplog, path)["outcome"] == outcome
 
 
-def test_a_source_that_refuses_connections_may_come_back(api, path, caplog):
+def test_refused_connection_is_reported_as_retryable(api, path, caplog):
     caplog.set_level("INFO", "quorepo.rpc.record")
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
@@ -94,6 +98,6 @@ def test_a_source_that_refuses_connections_may_come_back(api, path, caplog):
         (ssl.SSLError(1, "wrong version number"), False),
     ],
 )
-def test_only_a_network_failure_that_may_pass_is_transient(cause, is_transient):
+def test_network_failures_are_classified_as_transient_or_permanent(cause, is_transient):
     failure = failure_of(cause, "forge", 1)
     assert error_of(FailureReport(kind=failure.kind, message="")).is_transient == is_transient

@@ -56,7 +56,7 @@ def lists_all_refs(handler):
     return b"ls-refs" in handler.body and b"ref-prefix" not in handler.body
 
 
-def test_a_refused_listing_is_only_a_warning(api, path, source):
+def test_failure_to_list_all_source_refs_is_only_a_warning(api, path, source):
     def refuse(handler):
         if lists_all_refs(handler):
             answer(handler, 403)
@@ -90,7 +90,7 @@ def test_many_branches_neither_count_as_skipped_nor_hide_other_refs(api, path, s
     assert "or notes: refs/pull/ (1); to keep them" in warning
 
 
-def test_the_commands_print_the_warning(api, path, source, tmp_path):
+def test_cli_import_commands_print_the_skipped_refs_warning(api, path, source, tmp_path):
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
     assert "refs/pull/ (1)" in run("repo", "import", path, source.url("app.git")).stderr
     assert f"warning: {path}: {HIDDEN}" in run("repo", "imports").stderr

@@ -57,7 +57,7 @@ def is_served(lfs, content):
     return is_offered
 
 
-def test_a_reader_of_the_source_downloads_its_file_while_it_may_read_there(api, fork):
+def test_fork_serves_a_file_of_its_source_only_to_current_readers_of_the_source(api, fork):
     rename(api, fork.source, moved := f"{fork.source}-moved")
     assert fork.as_writer.download(NEW) == NEW
     assert not is_served(fork.as_reader, NEW)
@@ -68,7 +68,7 @@ def test_a_reader_of_the_source_downloads_its_file_while_it_may_read_there(api, 
 
 
 @pytest.mark.parametrize("who", ["another user", "a token for the fork", "after a deletion"])
-def test_others_cannot_tell_a_file_of_the_source_from_an_unknown_one(api, fork, who):
+def test_source_file_looks_nonexistent_to_callers_who_cannot_read_the_source(api, fork, who):
     token = fork.user.token
     if who == "another user":
         token = add_user(api, "write", fork.path).token
@@ -87,7 +87,7 @@ def test_others_cannot_tell_a_file_of_the_source_from_an_unknown_one(api, fork, 
     assert "LFS files are missing here" in fork.push(token, "main")
 
 
-def test_a_separate_fork_has_no_source(api, client, fork):
+def test_separate_fork_does_not_serve_files_added_to_its_source_later(api, client, fork):
     path = client.repositories.fork(fork.source, f"{fork.path}-apart", separate=True).path
     fork.add_to_source(b"later")
     lfs = Lfs(api.under_test.address, path)
@@ -101,7 +101,7 @@ def test_a_fork_of_a_fork_serves_what_its_source_would(api, client, fork):
         assert is_served(Lfs(api.under_test.address, path, user.token), NEW) == may_download
 
 
-def test_a_file_that_the_source_withholds_is_neither_served_nor_taken_over(api, client, fork):
+def test_file_that_the_source_withholds_is_neither_served_nor_copied_to_the_fork(api, client, fork):
     fork.add_to_source(b"secret", "gone")
     client.operations.delete_branch(fork.source, "gone")
     late = add_user(api, "read", fork.source)
@@ -113,7 +113,7 @@ def test_a_file_that_the_source_withholds_is_neither_served_nor_taken_over(api, 
     assert is_served(fork.as_writer, b"secret")
 
 
-def test_a_link_for_the_forks_own_file_does_not_open_the_source(fork):
+def test_transfer_token_for_a_fork_file_gives_no_access_to_source_files(fork):
     holder = fork.lfs("")
     holder.headers = fork.as_writer.link("download", OLD)["header"]
     assert (is_served(holder, OLD), is_served(holder, NEW)) == (True, False)
@@ -123,7 +123,7 @@ def test_a_link_for_the_forks_own_file_does_not_open_the_source(fork):
 
 
 @pytest.mark.parametrize("way", ["batch", "push", "landing"])
-def test_a_file_that_was_taken_over_outlives_its_source(api, client, fork, way):
+def test_file_copied_to_the_fork_survives_deletion_of_the_source(api, client, fork, way):
     if way == "batch":
         assert fork.as_writer.codes("upload", NEW, b"own") == ["nothing", "link"]
     else:
@@ -133,14 +133,14 @@ def test_a_file_that_was_taken_over_outlives_its_source(api, client, fork, way):
     assert fork.as_reader.download(NEW) == NEW
 
 
-def test_a_file_that_is_taken_over_counts_towards_the_forks_limit(client, fork):
+def test_file_copied_from_the_source_counts_towards_the_forks_size_limit(client, fork):
     Lfs(fork.server.address, fork.source).upload(large := b"large" * 20_000)
     client.rules.set(fork.path, "**", max_repository_bytes=50_000)
     assert fork.as_writer.codes("upload", large, NEW) == [413, "nothing"]
     assert not is_served(fork.as_reader, large)
 
 
-def test_a_pointer_in_a_call_takes_nothing_over(client, fork):
+def test_pointer_committed_through_the_api_copies_no_file_from_the_source(client, fork):
     """A platform may commit a tenant's bytes with a credential that reads everything."""
     files = [FileAction("write", "guess", pointer(NEW))]
     with pytest.raises(errors.PermissionDenied, match="LFS files are missing"):
@@ -149,7 +149,9 @@ def test_a_pointer_in_a_call_takes_nothing_over(client, fork):
 
 
 @pytest.mark.parametrize("way", ["push", "fetch", "merge", "pick"])
-def test_a_fork_follows_a_source_that_has_lost_a_file(api, endpoint, fork, work, way):
+def test_fork_accepts_source_commits_whose_lfs_file_the_source_lacks(
+    api, endpoint, fork, work, way
+):
     work.commit("lost", {"lost.bin": pointer(LOST)})
     work.git("push", "-q", WITHOUT_FILES, fork.server.url(fork.source), "main")
     stranger = add_user(api, "write", fork.path)
@@ -167,7 +169,7 @@ def test_a_fork_follows_a_source_that_has_lost_a_file(api, endpoint, fork, work,
     assert is_served(fork.as_reader, NEW) == (way != "pick")
 
 
-def test_a_pointer_that_the_source_accepted_opens_no_withheld_file(api, client, fork, work):
+def test_pointer_pushed_to_the_source_gives_no_access_to_a_withheld_file(api, client, fork, work):
     fork.add_to_source(secret := b"secret", "gone")
     path = client.repositories.fork(fork.source, f"{fork.path}-main", only="main").path
     grant(api, fork.user.user, "write", path)

@@ -129,7 +129,7 @@ def assert_same_tree(tree):
     assert tree.git("diff", "--raw", "main", "origin/main").stdout == ""
 
 
-def test_file_get_gives_the_file_of_a_checkout_or_with_no_lfs_its_pointer(tree, run, path):
+def test_file_get_returns_lfs_content_by_default_and_the_pointer_with_no_lfs(tree, run, path):
     for name in ("art.bin", "empty.bin", "notes.txt"):
         get, content = ("file", "get", path, name), (tree.path / name).read_bytes()
         assert run(*get).stdout_bytes == run(*get, "--lfs").stdout_bytes == content
@@ -137,7 +137,7 @@ def test_file_get_gives_the_file_of_a_checkout_or_with_no_lfs_its_pointer(tree, 
         assert run(*get, "--no-lfs").stdout == tree.git("show", f"main:{name}").stdout
 
 
-async def test_every_read_fails_like_a_clone_if_the_files_are_missing(
+async def test_reads_and_archives_fail_like_a_clone_if_lfs_files_are_missing(
     api, agent, run, path, tmp_path
 ):
     tree, url = LfsTree(tmp_path / "tree"), api.under_test.url(path)
@@ -164,7 +164,7 @@ async def test_every_read_fails_like_a_clone_if_the_files_are_missing(
         assert archive.extractfile(archive.getmembers()[-1]).read() == pointer(ART)
 
 
-def test_a_bundle_with_pointers_in_its_history_needs_no_lfs(tree, run, path, tmp_path):
+def test_bundle_of_a_history_with_pointers_requires_the_no_lfs_option(tree, run, path, tmp_path):
     tree.git("rm", "art.bin", "rows.bin")
     tree.git("commit", "--message=gone")
     tree.git("push", "origin", "main")
@@ -202,17 +202,19 @@ def test_file_put_stores_what_git_add_does(tree, put, modified, options):
     assert modified() == []
 
 
-def test_file_put_without_attributes_is_exact_but_for_lfs(tree, client, put, path):
+def test_file_put_without_attributes_stores_exact_bytes_but_refuses_lfs_paths(
+    tree, client, put, path
+):
     assert "as modified" in put("notes.txt", b"a\r\n", "--no-apply-attributes").stderr
     assert client.blobs.file(path, "notes.txt").data == b"a\r\n"
     assert put("art.bin", b"raw", "--no-apply-attributes").exit_code == 1
 
 
-def test_file_put_refuses_a_bad_path_by_its_own_name(tree, put):
+def test_file_put_refuses_an_absolute_path_and_quotes_it(tree, put):
     assert "path '/a/b' is absolute" in put("/a/b", b"b").stderr
 
 
-def test_text_from_file_get_returns_to_its_working_tree_encoding(tree, run, put, path):
+def test_file_get_then_put_preserves_the_working_tree_encoding(tree, run, put, path):
     for name in ("a.ps1", "a.pas"):
         assert put(name, run("file", "get", path, name).stdout_bytes + b"b\n").exit_code == 0
     assert "can't be written" in put("a.pas", "€".encode()).stderr
@@ -225,7 +227,9 @@ def test_text_from_file_get_returns_to_its_working_tree_encoding(tree, run, put,
     assert_same_tree(tree)
 
 
-async def test_an_agent_reads_and_edits_the_files_of_a_checkout(tree, agent, modified):
+async def test_agent_tools_apply_lfs_and_encoding_attributes_on_read_and_edit(
+    tree, agent, modified
+):
     assert (await agent("read_file", path="rows.bin"))["text"] == "one\ntwo\n"
     with pytest.raises(Exception, match="is binary"):
         await agent("read_file", path="art.bin")
@@ -265,7 +269,9 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("actions", REFUSED.values(), ids=REFUSED)
-def test_new_raw_bytes_need_apply_attributes(dirty, commit, modified, actions):
+def test_new_non_pointer_content_at_an_lfs_path_requires_apply_attributes(
+    dirty, commit, modified, actions
+):
     with pytest.raises(errors.ApiError, match="set apply_attributes") as refusal:
         commit(*actions)
     assert (refusal.value.reason, refusal.value.metadata["needs_field"]) == (
@@ -277,7 +283,9 @@ def test_new_raw_bytes_need_apply_attributes(dirty, commit, modified, actions):
     assert modified() == ["old.bin", "old/x.bin"]
 
 
-def test_ordinary_commits_are_exact_and_leave_clones_clean(tree, client, commit, modified, path):
+def test_ordinary_api_commits_store_exact_bytes_and_leave_checkouts_unmodified(
+    tree, client, commit, modified, path
+):
     for actions in (
         [write("none.bin", b""), write("again.bin", pointer(ART))],
         [write("link.bin", b"art.bin", mode=LINK), write("module.bin", b"1" * 40, mode=0o160000)],
@@ -309,7 +317,9 @@ def test_bytes_that_are_already_stored_raw_stay_editable_with_a_warning(dirty, c
     assert "no pointer" in merged.warnings[0]
 
 
-def test_only_another_lfs_server_lets_raw_bytes_pass(api, tree, commit, path):
+def test_non_pointer_content_is_accepted_only_if_lfsconfig_names_another_server(
+    api, tree, commit, path
+):
     def config(url):
         return write(".lfsconfig", f"[lfs]\nurl = {url}\n".encode())
 
@@ -328,7 +338,7 @@ def test_a_small_commit_does_not_look_up_the_clusters_urls(tree, commit, monkeyp
     commit(write("a", b"b"), apply_attributes=True)
 
 
-def test_a_patch_with_new_raw_bytes_is_refused_and_file_put_takes_them(
+def test_patch_with_raw_content_at_an_lfs_path_is_refused_but_file_put_works(
     dirty, client, put, modified, path
 ):
     def apply():
@@ -346,7 +356,9 @@ def test_a_patch_with_new_raw_bytes_is_refused_and_file_put_takes_them(
     assert modified() == ["old.bin", "old/x.bin"]
 
 
-def test_mails_may_change_pointers_and_files_that_are_stored_raw(dirty, client, modified, path):
+def test_mailed_patches_may_change_pointers_and_files_already_stored_raw(
+    dirty, client, modified, path
+):
     lines = b"raw\n" + b"line\n" * 20
     add_raw(dirty, "old.bin", lines)
     dirty.git("commit", "--message=edit")
@@ -365,7 +377,7 @@ def test_mails_may_change_pointers_and_files_that_are_stored_raw(dirty, client, 
 
 
 @pytest.mark.parametrize("call", ["merge", "cherry_pick"])
-def test_a_resolution_with_new_raw_bytes_is_refused_and_file_put_takes_them(
+def test_conflict_resolution_with_raw_lfs_content_is_refused_but_file_put_works(
     dirty, client, commit, put, modified, path, call
 ):
     def change(branch):
@@ -389,7 +401,7 @@ def test_a_resolution_with_new_raw_bytes_is_refused_and_file_put_takes_them(
 
 
 @pytest.mark.parametrize("moves_to_lfs", ["main", "side"])
-def test_a_resolution_cannot_take_the_side_from_before_lfs(
+def test_conflict_resolution_cannot_choose_the_side_that_predates_lfs_tracking(
     tree, client, commit, modified, path, moves_to_lfs
 ):
     commit(write("d/a.psd", b"base"))
@@ -436,7 +448,7 @@ async def test_a_pointer_outside_lfs_is_read_and_edited_as_text(
 @pytest.mark.parametrize(
     ("in_lfs", "warning"), [("new", "it is no pointer"), ("old", "the pointer's text")]
 )
-def test_a_file_follows_its_folder_into_or_out_of_lfs_with_the_warning_of_a_move(
+def test_merge_that_moves_a_file_into_or_out_of_lfs_warns_like_a_move(
     tree, client, commit, path, mover, in_lfs, warning
 ):
     commit(write(".gitattributes", f"{in_lfs}/*.dat filter=lfs\n".encode()), write("old/a", b"a"))

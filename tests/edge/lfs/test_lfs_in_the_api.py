@@ -76,7 +76,7 @@ def test_files_are_listed_in_pages_and_counted(api, client, endpoint, store, pat
 
 
 @pytest.mark.parametrize("kind", ["tar", "tar.gz", "zip"])
-def test_an_archive_has_what_a_checkout_has(client, store, path, kind):
+def test_archive_with_lfs_has_the_same_files_as_a_checkout(client, store, path, kind):
     files = {"a.bin": pointer(LARGE), "empty.bin": pointer(b""), "plain.bin": b"no pointer"}
     files["example.txt"] = pointer(LARGE)  # not tracked
     store(files, LARGE)
@@ -85,13 +85,15 @@ def test_an_archive_has_what_a_checkout_has(client, store, path, kind):
     assert unpacked(client.repositories.archive(path, kind=kind), kind)["a.bin"] == pointer(LARGE)
 
 
-def test_the_limit_of_an_archive_counts_the_files(client, store, path):
+def test_lfs_files_count_towards_the_archive_size_limit(client, store, path):
     store({"a.bin": pointer(LARGE), "b.bin": pointer(LARGE)}, LARGE)
     with pytest.raises(errors.LimitExceeded, match="more than 1000000 bytes"):
         list(client.repositories.archive(path, lfs=True))
 
 
-def test_a_file_is_read_in_the_place_of_its_pointer(client, endpoint, store, path, tmp_path):
+def test_read_with_lfs_returns_the_file_instead_of_its_pointer(
+    client, endpoint, store, path, tmp_path
+):
     store({"a.bin": pointer(LARGE), "text": b"x" * 200}, LARGE)
     assert client.blobs.file(path, "a.bin", lfs=True).data == LARGE
     assert client.blobs.file(path, "a.bin").data == pointer(LARGE)
@@ -122,7 +124,7 @@ def test_the_command_archives_pointers_only_when_asked(api, endpoint, store, pat
     ]
 
 
-def test_a_pointer_opens_no_file_of_another_repository(api, client, store, path):
+def test_pointer_gives_no_access_to_a_file_of_another_repository(api, client, store, path):
     Lfs(api.under_test.address, f"{path}-other").upload(b"secret")
     store({"a.bin": pointer(b"secret")})
     with pytest.raises(errors.NotFound, match=r"has no LFS file .*git lfs push --all"):
@@ -131,7 +133,7 @@ def test_a_pointer_opens_no_file_of_another_repository(api, client, store, path)
         list(client.repositories.archive(path, lfs=True))
 
 
-def test_a_damaged_file_is_not_passed_off_as_whole(api, client, store, path):
+def test_reading_a_corrupt_lfs_file_fails_and_marks_it_suspect(api, client, store, path):
     store({"a.bin": pointer(b"right")}, b"right")
     layout = api.under_test.edge.replica.states.layout(1)
     layout.lfs_path(oid(b"right")).write_bytes(b"wrong")
@@ -159,7 +161,9 @@ def test_a_commit_with_attributes_stores_files_and_pointers(client, store, path,
         assert {name: got[name] for name in files} == files | other
 
 
-def test_a_commit_stores_no_file_unasked_against_a_rule_or_for_another_server(client, store, path):
+def test_lfs_file_is_not_stored_without_opt_in_over_the_limit_or_with_an_external_server(
+    client, store, path
+):
     store({})
     with pytest.raises(errors.ApiError, match="set apply_attributes"):
         commit(client, path, {"a.bin": b"a"})
@@ -171,7 +175,7 @@ def test_a_commit_stores_no_file_unasked_against_a_rule_or_for_another_server(cl
     assert list(client.lfs.files(path)) == []
 
 
-def test_fsck_lists_the_missing_files_of_the_history_but_no_problem(
+def test_fsck_lists_missing_lfs_files_without_counting_them_as_problems(
     api, client, work, path, monkeypatch
 ):
     url = api.under_test.url(path)

@@ -51,7 +51,7 @@ def users(api, path):
     return User(api, path), User(api, path)
 
 
-def test_only_the_owner_or_an_admin_who_forces_unlocks(api, client, path, users):
+def test_unlock_requires_the_owner_or_an_admin_with_force(api, client, path, users):
     alice, bob = users
     lock = alice.lock("art/ä.psd")
     assert (lock["path"], lock["owner"]) == ("art/ä.psd", {"name": alice.name})
@@ -115,7 +115,7 @@ def test_before_the_first_push_there_are_no_locks_and_none_can_be_made(api, path
     assert alice.locks("", {"path": "a"}).status == 404
 
 
-def test_locks_follow_their_repository_and_outlive_their_owner(api, client, path, users):
+def test_locks_survive_rename_undelete_and_removal_of_their_owner(api, client, path, users):
     alice = users[0]
     alice.lock("a")
     client.repositories.fork(path, f"{path}-fork")
@@ -137,7 +137,7 @@ def test_locks_follow_their_repository_and_outlive_their_owner(api, client, path
     assert state.read(lambda connection: locks_from(connection, repository_id)) == []
 
 
-def test_no_door_lets_another_user_change_a_locked_file(endpoint, path, users, work):
+def test_other_users_cannot_change_a_locked_file_by_push_or_api(endpoint, path, users, work):
     alice, bob = users
     first = work.commit("first", {"art/cover.psd": "1"})
     work.git("push", alice.url, "main")
@@ -190,7 +190,7 @@ def test_no_merge_or_forced_push_of_another_user_undoes_a_locked_file(api, path,
     assert refusal(bob, "bobs:main") == ""
 
 
-def test_a_fork_lists_the_files_of_its_source_only_to_an_admin_of_all(api, client, endpoint, path):
+def test_listing_a_fork_shows_source_files_only_to_a_global_admin(api, client, endpoint, path):
     Lfs(api.under_test.address, path).upload(b"deleted in the source")
     client.repositories.fork(path, fork := f"{path}-fork")
     owner = User(api, fork, "admin")

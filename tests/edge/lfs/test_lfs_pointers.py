@@ -84,7 +84,9 @@ def oids(*contents):
 
 
 @pytest.mark.parametrize("exists", [False, True], ids=["new", "empty"])
-def test_a_first_push_needs_its_files_or_the_option(client, path, repository, exists):
+def test_first_push_with_missing_lfs_files_requires_allow_missing_lfs(
+    client, path, repository, exists
+):
     if exists:
         client.repositories.create(path)
     repository.commit("main", b"left behind")
@@ -96,7 +98,7 @@ def test_a_first_push_needs_its_files_or_the_option(client, path, repository, ex
     assert repository.push(WITHOUT_FILES, "main") == ""
 
 
-def test_the_option_admits_missing_files_but_no_locked_ones(client, path, repository, work):
+def test_allow_missing_lfs_does_not_bypass_file_locks(client, path, repository, work):
     repository.add("main", b"here")
     work.commit("lost", {"lost.bin": pointer(b"lost")})
     assert repository.push(WITHOUT_FILES, "main") == ""
@@ -107,7 +109,7 @@ def test_the_option_admits_missing_files_but_no_locked_ones(client, path, reposi
     assert "changes locked files" in repository.push(WITHOUT_FILES, "main")
 
 
-def test_a_bundle_needs_its_files_or_the_option(api, path, tmp_path, work):
+def test_bundle_with_missing_lfs_files_requires_allow_missing_lfs(api, path, tmp_path, work):
     work.commit("first", {"a.bin": pointer(b"a")})
     work.git("bundle", "create", bundle := str(tmp_path / "bundle"), "main")
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
@@ -124,7 +126,9 @@ def test_a_bundle_needs_its_files_or_the_option(api, path, tmp_path, work):
 
 
 @pytest.mark.parametrize("call", ["fetch", "merge", "pick", "rebase", "commit", "patch"])
-def test_a_call_needs_its_files_or_the_option(client, path, repository, work, call):
+def test_api_call_with_missing_lfs_files_requires_allow_missing_lfs(
+    client, path, repository, work, call
+):
     do, new, old = client.operations, f"{path}-new", {"source_repository": path}
     base = work.commit("base")
     work.git("push", "--quiet", repository.server.url(new), "main")
@@ -147,7 +151,7 @@ def test_a_call_needs_its_files_or_the_option(client, path, repository, work, ca
     assert client.blobs.file(new, "a.bin").data == pointer(b"lost")
 
 
-def test_a_fork_follows_its_source_and_another_server_needs_no_option(
+def test_missing_files_are_allowed_from_a_forks_source_or_with_an_external_lfs_server(
     client, path, repository, work
 ):
     work.commit("base")
@@ -163,7 +167,7 @@ def test_a_fork_follows_its_source_and_another_server_needs_no_option(
     client.operations.fetch_ref(new, "main", "main", source_repository=path)
 
 
-def test_the_commands_need_the_files_or_the_option(api, path, tmp_path):
+def test_cli_commands_with_missing_lfs_files_require_allow_missing_lfs(api, path, tmp_path):
     (file := tmp_path / "pointer").write_bytes(pointer(b"lost"))
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
     author = "--author", "A <a@example.org>"
@@ -184,7 +188,7 @@ def test_the_commands_need_the_files_or_the_option(api, path, tmp_path):
 
 
 @pytest.mark.parametrize("url", ["ssh://git@ssh.example.com:7422/app.git", "git@n2:app.git"])
-def test_a_config_that_names_the_clusters_ssh_address_does_not_end_the_check(
+def test_lfsconfig_with_the_clusters_ssh_address_does_not_skip_the_missing_file_check(
     repository, work, monkeypatch, url
 ):
     checker = repository.server.edge.checks.lfs_checker
@@ -196,7 +200,7 @@ def test_a_config_that_names_the_clusters_ssh_address_does_not_end_the_check(
     assert "LFS files are missing here: 'a.bin'" in repository.push("main")
 
 
-def test_only_new_pointers_need_their_files(repository, work):
+def test_push_requires_lfs_files_only_for_new_pointers(repository, work):
     repository.commit("main", b"on another server")
     assert repository.push(WITHOUT_FILES, "main") == ""
     repository.lfs.upload(b"here")
@@ -215,7 +219,7 @@ def test_only_new_pointers_need_their_files(repository, work):
 
 
 @pytest.mark.parametrize("way", ["push", "landing", "squash", "rebase", "pick", "revert"])
-def test_a_pointer_that_a_ref_reaches_needs_no_file_in_a_new_commit(
+def test_already_reachable_pointer_needs_no_file_in_a_new_commit(
     client, path, repository, work, way
 ):
     repository.add("main", b"here")
@@ -242,7 +246,9 @@ def test_a_pointer_that_a_ref_reaches_needs_no_file_in_a_new_commit(
         do.revert(path, "topic", "topic", author=ADA)
 
 
-def test_a_config_that_names_another_node_does_not_end_the_check(repository, work, monkeypatch):
+def test_lfsconfig_with_another_nodes_url_does_not_skip_the_missing_file_check(
+    repository, work, monkeypatch
+):
     node = SimpleNamespace(http_url="http://n2:7420")
     monkeypatch.setattr(repository.server.edge.replica.states.reader(0), "nodes", lambda: [node])
     repository.add("main", b"here")
@@ -251,7 +257,7 @@ def test_a_config_that_names_another_node_does_not_end_the_check(repository, wor
     assert "LFS files are missing here: 'a.bin'" in repository.push("main")
 
 
-def test_a_deleted_branch_comes_back_as_it_was_unless_a_prune_took_its_files(api, path, repository):
+def test_deleted_branch_can_be_pushed_again_unless_its_lfs_files_were_pruned(api, path, repository):
     repository.commit("main", b"on another server")
     repository.commit("early", b"there too")
     assert repository.push(WITHOUT_FILES, "main", "early") == ""
@@ -263,7 +269,7 @@ def test_a_deleted_branch_comes_back_as_it_was_unless_a_prune_took_its_files(api
     assert "LFS files are missing here: 'gone/0.bin'" in repository.push("gone")
 
 
-def test_a_file_goes_with_the_last_commit_that_names_it(api, client, path, repository):
+def test_lfs_file_is_pruned_with_the_last_commit_that_references_it(api, client, path, repository):
     repository.commit("main", b"late")
     assert repository.push(WITHOUT_FILES, "main") == ""
     repository.lfs.upload(b"late")  # after its commit
@@ -328,9 +334,7 @@ def test_an_upload_during_a_prune_keeps_its_file(api, path, repository):
     assert repository.files() == oids(b"twice")
 
 
-def test_a_push_that_passed_its_check_is_refused_if_a_prune_took_the_last_file(
-    api, path, repository
-):
+def test_push_is_refused_if_its_lfs_file_is_pruned_after_the_check(api, path, repository):
     core = api.under_test.core
     repository.lfs.upload(b"only")
     repository.commit("main", b"only")
@@ -348,7 +352,7 @@ def test_a_push_that_passed_its_check_is_refused_if_a_prune_took_the_last_file(
         assert "LFS files are missing here: 'main/0.bin'" in push.result()
 
 
-def test_a_replica_refuses_a_prune_that_drops_a_named_file(api, path, repository):
+def test_replica_refuses_a_prune_that_drops_a_referenced_lfs_file(api, path, repository):
     repository.add("main", b"named")
     repository.wait_hours(1)
     edge, core = api.under_test.edge, api.under_test.core
@@ -363,7 +367,9 @@ def test_a_replica_refuses_a_prune_that_drops_a_named_file(api, path, repository
         api.under_test.do(core.propose(1, command, 10))
 
 
-def test_more_dead_files_than_one_command_takes_all_go(api, path, repository, monkeypatch):
+def test_prune_drops_all_unreferenced_files_even_if_they_exceed_one_log_entry(
+    api, path, repository, monkeypatch
+):
     monkeypatch.setattr(api.under_test.edge.maintenance.pruning, "_files_max", 2)
     repository.add("main", b"main")
     repository.add("gone", *(b"%d" % number for number in range(5)))
@@ -374,7 +380,7 @@ def test_more_dead_files_than_one_command_takes_all_go(api, path, repository, mo
     assert repository.files() == oids(b"main", b"never named")
 
 
-def test_a_large_dead_file_is_worth_an_automatic_prune(tmp_path, work):
+def test_large_unreferenced_lfs_file_triggers_an_automatic_prune(tmp_path, work):
     with looked_after(tmp_path, prune_interval_s=0.1, prune_grace_s=60.0) as server:
         repository = Repository(server, work, "app")
         work.commit("the objects that live are far more", {"noise": os.urandom(100_000)})

@@ -51,7 +51,7 @@ def statuses(lfs):
     return lfs.batch("download", FILE).status, lfs.batch("upload", NEW).status
 
 
-def test_rights_are_those_of_git(api, lfs, app, team):
+def test_lfs_requires_the_same_permissions_as_git(api, lfs, app, team):
     reader, outsider = add_user(api, "read", app), add_user(api)
     assert statuses(lfs(reader.token)) == (200, 403)
     assert statuses(lfs("")) == statuses(lfs("wrong")) == (401, 401)
@@ -63,7 +63,9 @@ def test_rights_are_those_of_git(api, lfs, app, team):
     assert statuses(lfs("")) == (200, 401)
 
 
-def test_an_id_opens_no_file_of_another_repository_and_spares_no_upload(api, client, lfs, app):
+def test_knowing_an_oid_neither_downloads_another_repositorys_file_nor_skips_upload(
+    api, client, lfs, app
+):
     create(api, f"{app}-2")
     other = lfs(path=f"{app}-2")
     assert (other.codes("download", FILE), other.codes("upload", FILE)) == ([404], ["link"])
@@ -75,7 +77,7 @@ def test_an_id_opens_no_file_of_another_repository_and_spares_no_upload(api, cli
     assert lfs(path=f"{app}-fork").download(FILE) == FILE
 
 
-def test_a_token_is_good_for_one_repository_and_operation(api, lfs, app):
+def test_transfer_token_is_valid_for_one_repository_and_operation(api, lfs, app):
     admin, other = lfs(), lfs(path=f"{app}-2")
     other.upload(FILE)
     down, up = admin.link("download", FILE), admin.link("upload", NEW)
@@ -91,7 +93,7 @@ def test_a_token_is_good_for_one_repository_and_operation(api, lfs, app):
     assert admin.follow(down).status == 403
 
 
-def test_a_token_ends_after_a_day_but_its_transfer_goes_on(api, lfs, monkeypatch):
+def test_transfer_token_expires_after_a_day_but_a_running_upload_completes(api, lfs, monkeypatch):
     admin, edge = lfs(), api.under_test.edge
     link, now_ms = admin.link("upload", NEW), edge.replica.directory.now_ms()
     with contextlib.closing(admin.begin(link, len(NEW))) as upload:
@@ -106,7 +108,9 @@ def test_a_token_ends_after_a_day_but_its_transfer_goes_on(api, lfs, monkeypatch
 
 
 @pytest.mark.parametrize("kind", ["user", "minted", "issued", "guest", "file"])
-def test_a_token_ends_with_its_credential(api, client, lfs, app, team, kind, monkeypatch):
+def test_transfer_token_is_revoked_with_the_credential_it_came_from(
+    api, client, lfs, app, team, kind, monkeypatch
+):
     user, platform = add_user(api, "read", app), Platform(api, f"{team}/")
     users_file = api.under_test.edge.base.users_file
     with serving_hook() as hook:
@@ -130,7 +134,7 @@ def test_a_token_ends_with_its_credential(api, client, lfs, app, team, kind, mon
 
 
 @pytest.mark.parametrize("reads_source", [True, False])
-def test_a_guest_of_a_public_fork_gets_its_sources_file_if_the_callback_names_that(
+def test_guest_downloads_source_file_via_a_fork_only_if_the_callback_lists_the_source(
     api, client, lfs, app, team, reads_source
 ):
     fork = client.repositories.fork(app, f"{team}/fork").path
@@ -147,7 +151,7 @@ def test_a_guest_of_a_public_fork_gets_its_sources_file_if_the_callback_names_th
     assert lfs("", fork).codes("download", FILE, NEW) == ["link", 404]
 
 
-def test_running_transfers_end_with_the_grant(api, lfs, app):
+def test_running_transfers_are_aborted_when_the_grant_is_revoked(api, lfs, app):
     user, large = add_user(api, "write", app), os.urandom(24_000_000)
     own = lfs(user.token)
     own.upload(large)
@@ -167,7 +171,7 @@ def test_running_transfers_end_with_the_grant(api, lfs, app):
     assert lfs().codes("download", NEW) == [404]
 
 
-def test_an_upload_does_not_follow_its_repository_out_of_the_grant(api, lfs, app, team):
+def test_running_upload_fails_if_its_repository_is_renamed_out_of_the_grant(api, lfs, app, team):
     own = lfs(add_user(api, "write", f"{team}/").token)
     with contextlib.closing(own.begin(own.link("upload", NEW), len(NEW))) as upload:
         eventually(lambda: any(ctx.used for ctx in list(api.under_test.edge.access.guard.contexts)))
@@ -177,7 +181,7 @@ def test_an_upload_does_not_follow_its_repository_out_of_the_grant(api, lfs, app
         assert (answer.status, b"secret" in answer.read()) == (404, False)
 
 
-def test_a_signed_token_gains_nothing(api, lfs, app, team):
+def test_lfs_enforces_the_scope_of_a_signed_token(api, lfs, app, team):
     platform, new = Platform(api, f"{team}/"), f"{team}/new"
 
     def token(*operations, **more):
@@ -205,14 +209,14 @@ def test_an_upload_creates_a_repository_as_a_push_would(api, client, lfs, app, t
     assert "quorepo repo create" in message(lfs(path=new).batch("upload", NEW))[1]
 
 
-def test_a_read_only_repository_takes_no_upload(client, lfs, app):
+def test_read_only_repository_refuses_uploads(client, lfs, app):
     link = lfs().link("upload", NEW)
     client.repositories.update(app, read_only=True)
     assert statuses(lfs()) == (200, 409)
     assert "read-only" in message(lfs().follow(link, NEW))[1]
 
 
-def test_only_the_rule_for_a_repository_counts_lfs_files(api, client, lfs, app, team, work):
+def test_only_max_repository_bytes_applies_to_lfs_files(api, client, lfs, app, team, work):
     one, two, three = (os.urandom(4000) for _ in range(3))
     early = lfs().link("upload", three)
     sizes = {"max_file_bytes": 3500, "max_push_bytes": 3900, "max_repository_bytes": 10_000}

@@ -47,7 +47,9 @@ def block(words):
     return block_with("docs/moving-in.md", words)
 
 
-def test_the_loop_brings_the_files_that_the_check_misses(api, run, path, tmp_path, version):
+def test_documented_check_finds_missing_lfs_files_and_the_migration_loop_uploads_them(
+    api, run, path, tmp_path, version
+):
     server, tree = api.under_test, LfsTree(tmp_path / "tree", version)
     old_server = f"[lfs]\nurl = {server.url(f'{path}-old')}.git/info/lfs\n"
     tree.commit("first", {"a.bin": b"old", ".lfsconfig": old_server})
@@ -67,7 +69,9 @@ def test_the_loop_brings_the_files_that_the_check_misses(api, run, path, tmp_pat
 
 
 @pytest.mark.parametrize("version", VERSIONS[:1])
-def test_a_last_run_after_a_rename_fails_and_does_not_match(api, run, path, tmp_path, version):
+def test_migration_rerun_after_a_rename_fails_and_reports_a_mismatch(
+    api, run, path, tmp_path, version
+):
     tree, bare = LfsTree(tmp_path / "tree", version), tmp_path / "folder" / f"{path}.git"
     tree.commit("first", {"a": b"old"})
     tree.git("clone", "--mirror", ".", str(bare))
@@ -82,7 +86,7 @@ def test_a_last_run_after_a_rename_fails_and_does_not_match(api, run, path, tmp_
 
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
 @pytest.mark.parametrize("converts", [False, True], ids=["copied", "converted"])
-def test_files_come_through_a_mirror_clone(
+def test_documented_mirror_clone_migration_transfers_lfs_files(
     api, run, path, tmp_path, version, converts, object_format
 ):
     server, tree = api.under_test, LfsTree(tmp_path / "tree", version, object_format=object_format)
@@ -97,7 +101,7 @@ def test_files_come_through_a_mirror_clone(
 
 
 @pytest.mark.parametrize("default", ["sha1", "sha256"])
-def test_a_first_push_works_with_either_default_of_git(api, run, path, default):
+def test_documented_first_lfs_push_works_with_sha1_and_sha256(api, run, path, default):
     run(f"GIT_DEFAULT_HASH={default} git init && printf art > cover.psd", "work")
     done = run(block_with("docs/lfs.md", "lfs track"), "work")
     assert done.returncode == 0, done.stderr
@@ -105,7 +109,7 @@ def test_a_first_push_works_with_either_default_of_git(api, run, path, default):
 
 
 @pytest.mark.parametrize("way", ["mirror", "set-url"])
-def test_a_move_by_push_is_refused_with_commands_that_bring_the_files(
+def test_push_without_lfs_files_is_refused_with_commands_that_upload_them(
     api, run, path, tmp_path, version, way
 ):
     server, tree = api.under_test, LfsTree(tmp_path / "tree", version)

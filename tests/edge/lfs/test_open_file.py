@@ -31,7 +31,7 @@ def file(layout):
 
 
 @pytest.mark.parametrize("cache", ["whole", "part", errno.EAGAIN, errno.EOPNOTSUPP])
-async def test_only_uncached_pieces_need_a_thread_and_other_tasks_run(file, monkeypatch, cache):
+async def test_only_reads_that_miss_the_page_cache_use_a_thread(file, monkeypatch, cache):
     pread, preadv, readers, turns = os.pread, os.preadv, [], []
 
     def from_cache(descriptor, buffers, offset, flags):

@@ -80,6 +80,6 @@ def test_git_lfs_and_minted_urls_go_through_the_proxy(tmp_path):
 
 
 @pytest.mark.parametrize("url", ["git.example", "https://", "https://me:secret@a", "https://a/?b"])
-def test_a_public_url_is_a_plain_address(url):
+def test_malformed_public_url_is_refused(url):
     with pytest.raises(ValueError, match="public_url"):
         AdvertiseSection(public_url=url)

@@ -13,7 +13,7 @@ from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.storage.errors import NotFound
 
 
-async def test_one_entry_for_each_repository_and_actor(tmp_path):
+async def test_concurrent_uploads_share_one_log_entry_per_repository_and_actor(tmp_path):
     core, disk = FakeCore(tmp_path), SimpleNamespace(check_new=lambda size: None)
     uploads = LfsUploads(core, disk, Tasks(), Clock(), tmp_path)
     create = Origin.of_node("alice").command()

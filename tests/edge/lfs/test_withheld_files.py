@@ -57,7 +57,9 @@ def test_a_fork_serves_no_file_that_its_refs_never_reached(fork):
 
 
 @pytest.mark.parametrize("options", [[], ["--push-option=allow-missing-lfs"]])
-def test_a_push_points_to_such_a_file_only_after_uploading_it(api, fork, work, options):
+def test_pointer_to_a_withheld_file_can_be_pushed_only_after_uploading_the_file(
+    api, fork, work, options
+):
     url = api.under_test.url(fork.path, fork.headers["Authorization"].removeprefix("Bearer "))
     work.commit("guessed", {"guess": pointer(SECRET)})
     refused = work.git("push", *options, url, "main", check=False)
@@ -89,7 +91,7 @@ def sent(writer, fork, work):
     return commit
 
 
-def test_head_is_detached_at_a_pointer_to_such_a_file_only_after_its_upload(writer, fork, sent):
+def test_head_can_be_detached_at_a_withheld_files_pointer_only_after_its_upload(writer, fork, sent):
     with pytest.raises(errors.ApiError, match="LFS files are missing here: 'guess'"):
         writer.refs.set_head(fork.path, oid=sent)
     assert readable(fork) == {KEPT, UNNAMED}
@@ -98,7 +100,7 @@ def test_head_is_detached_at_a_pointer_to_such_a_file_only_after_its_upload(writ
     writer.refs.set_head(fork.path, oid=sent)
 
 
-def test_no_call_makes_a_ref_reach_a_pointer_to_such_a_file(api, writer, fork, work, sent):
+def test_no_api_call_makes_a_pointer_to_a_withheld_file_reachable(api, writer, fork, work, sent):
     path, other, operations = fork.path, f"{fork.path}-other", writer.operations
     work.git("push", "-o", "allow-missing-lfs", api.under_test.url(other), "main")
     grant(api, "@anyone", "read", other)
@@ -126,7 +128,9 @@ def test_no_call_makes_a_ref_reach_a_pointer_to_such_a_file(api, writer, fork, w
     assert readable(fork) == {KEPT, UNNAMED}
 
 
-def test_the_search_for_other_spellings_takes_many_short_jobs(api, client, path, work, monkeypatch):
+def test_search_for_non_canonical_pointers_is_split_into_short_jobs(
+    api, client, path, work, monkeypatch
+):
     Lfs(api.under_test.address, path).upload(ODD)
     work.commit("unique", {"README": path})  # no worker has searched this pack
     work.git("branch", "kept")

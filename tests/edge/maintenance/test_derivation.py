@@ -19,7 +19,7 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import describe
 
 
-def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is_counted(
+def test_pushed_pack_gets_a_changes_table_per_repository_and_fetch_hits_are_counted(
     tmp_path: Path, work: WorkTree
 ) -> None:
     data = tmp_path / "node" / "data"
@@ -50,7 +50,9 @@ def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is
         assert tables[0].name == tables[1].name
 
 
-def test_the_packs_of_a_busy_repository_wait_until_it_is_quiet(server, work, path, monkeypatch):
+def test_tables_of_a_busy_repository_are_built_only_once_it_is_quiet(
+    server, work, path, monkeypatch
+):
     monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)
     monkeypatch.setattr(derivation, "_BUSY_REVISIONS", 2)
     monkeypatch.setattr(derivation, "_PAUSE_S", math.inf)
@@ -84,7 +86,7 @@ def test_the_packs_of_a_busy_repository_wait_until_it_is_quiet(server, work, pat
     eventually(lambda: queue.waiting == 4, what="the packs that were put off are in the queue")
 
 
-def test_forks_that_are_older_than_a_table_build_it_once(api, client, work, path, monkeypatch):
+def test_existing_forks_share_one_hard_linked_changes_table(api, client, work, path, monkeypatch):
     server = api.under_test
     work.commit("enough objects for a table", {f"f{n}": b"%d" % n for n in range(70)})
     work.git("push", "--quiet", server.url(path), "main")
@@ -131,7 +133,7 @@ def test_a_clone_shows_progress_while_its_worker_is_silent(tmp_path, work):
     assert clone.returncode == 0
 
 
-def test_the_small_packs_of_a_large_repository_get_tables_in_batches(tmp_path):
+def test_small_packs_of_a_large_repository_get_changes_tables_in_batches(tmp_path):
     repository = describe(GroupLayout(tmp_path, 1), "0" * 32, [], ObjectFormat.SHA1)
     rows = []
 

@@ -33,7 +33,7 @@ def search(server):
     server.do(server.edge.maintenance.consolidation._search())
 
 
-def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_leased(api, work):
+def test_maintenance_loads_an_evicted_repository_only_if_it_has_too_many_packs(api, work):
     server = api.under_test
     for path, pushes in (("cold", 2), ("crowded", 4), ("warm", 4)):
         push_many(api, work, path, pushes)
@@ -49,7 +49,7 @@ def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_l
     )
 
 
-def test_a_merge_waits_for_space_in_the_backlog(api, work):
+def test_pack_merge_waits_for_space_in_the_tier_backlog(api, work):
     server, edge = api.under_test, api.under_test.edge
     command = edge.base.origins.new("admin").command()
     command.enable_tier.CopyFrom(log_pb2.EnableTier(tier_id=b"t" * 16))
@@ -63,7 +63,9 @@ def test_a_merge_waits_for_space_in_the_backlog(api, work):
         assert (len(packs_of(server)) < 4) == is_merged
 
 
-def test_derived_files_are_made_after_a_load_and_not_for_a_listing(api, work, monkeypatch):
+def test_derived_files_are_built_after_loading_packs_but_not_for_a_ref_listing(
+    api, work, monkeypatch
+):
     monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)
     server, edge = api.under_test, api.under_test.edge
     push_many(api, work, "r", 1)

@@ -41,7 +41,9 @@ def merge_as_an_earlier_release(client, path):
         client.repositories.optimize(path, incremental=True)
 
 
-def test_bases_count_only_enough_to_bound_the_disk(api, client, team, push):
+def test_appended_delta_bases_barely_count_towards_the_limit_but_disk_use_is_bounded(
+    api, client, team, push
+):
     accepted = next(number for number in range(30) if not push(b"%d" % number))
     assert accepted >= 4
     assert client.repositories.size(f"{team}/app").pack_bytes <= 16 * LIMIT
@@ -50,7 +52,9 @@ def test_bases_count_only_enough_to_bound_the_disk(api, client, team, push):
     assert not push(random.randbytes(LIMIT - len(DATA)))
 
 
-def test_the_base_that_a_partial_merge_keeps_does_not_count(api, client, team, push):
+def test_delta_base_kept_by_an_incremental_repack_does_not_count_towards_the_limit(
+    api, client, team, push
+):
     assert push(b"1")
     assert push(b"2")
     client.repositories.optimize(f"{team}/app", incremental=True)
@@ -59,7 +63,9 @@ def test_the_base_that_a_partial_merge_keeps_does_not_count(api, client, team, p
     assert push(b"3")
 
 
-def test_a_refusal_frees_a_counted_copy_if_the_disk_has_space(api, client, team, push):
+def test_refused_push_triggers_a_repack_that_frees_space_if_the_disk_allows(
+    api, client, team, push
+):
     client.repositories.fork(f"{team}/app", f"{team}-elsewhere/fork")
     assert push(b"1")
     assert push(b"2")
@@ -75,7 +81,7 @@ def test_a_refusal_frees_a_counted_copy_if_the_disk_has_space(api, client, team,
     assert push(b"5")
 
 
-def test_a_fork_does_not_lock_its_source_out(api, client, team, push):
+def test_fork_does_not_make_pushes_to_its_source_hit_the_size_limit(api, client, team, push):
     [shared] = packs_of(api.under_test, f"{team}/app")
     client.repositories.fork(f"{team}/app", f"{team}/fork")
     for number in range(6):
@@ -84,7 +90,9 @@ def test_a_fork_does_not_lock_its_source_out(api, client, team, push):
     assert shared in packs_of(api.under_test, f"{team}/app")
 
 
-def test_a_full_quota_merges_the_packs_that_only_a_fork_keeps(api, client, team, push, option):
+def test_full_quota_triggers_a_merge_of_packs_that_only_a_fork_still_uses(
+    api, client, team, push, option
+):
     fork, is_quota = f"{team}/fork", option == "max_total_bytes"
     for number in range(4):
         assert push(b"%d" % number)
@@ -97,7 +105,9 @@ def test_a_full_quota_merges_the_packs_that_only_a_fork_keeps(api, client, team,
     assert push(b"again")
 
 
-def test_forks_and_refused_writes_take_turns(api, client, team, push):
+def test_repacks_for_forks_and_for_refused_pushes_are_scheduled_alternately(
+    api, client, team, push
+):
     server = api.under_test
     checker = server.edge.checks.rule_checker
     repack(api)  # earlier tests share the queue
@@ -114,7 +124,9 @@ def test_forks_and_refused_writes_take_turns(api, client, team, push):
     assert [request.cause for request in checker.full.values()] == ["leftovers"] * 2
 
 
-def test_appended_bases_do_not_justify_a_copy_of_a_shared_pack(api, client, team, push, work):
+def test_appended_delta_bases_do_not_trigger_a_rewrite_of_a_shared_pack(
+    api, client, team, push, work
+):
     [shared] = packs_of(api.under_test, f"{team}/app")
     client.repositories.fork(f"{team}/app", f"{team}/fork")
     for number in range(2):
@@ -127,7 +139,9 @@ def test_appended_bases_do_not_justify_a_copy_of_a_shared_pack(api, client, team
     assert push(b"2")
 
 
-def test_a_quota_gets_no_second_copy_of_a_shared_pack(api, client, team, push, option):
+def test_repack_rewrites_a_shared_pack_for_a_size_limit_but_not_for_a_quota(
+    api, client, team, push, option
+):
     [shared] = packs_of(api.under_test, f"{team}/app")
     client.repositories.fork(f"{team}/app", f"{team}/fork")
     assert push(b"1")
@@ -139,7 +153,7 @@ def test_a_quota_gets_no_second_copy_of_a_shared_pack(api, client, team, push, o
     assert (shared in packs_of(api.under_test, f"{team}/app")) == (option == "max_total_bytes")
 
 
-def test_a_merge_that_cannot_help_is_tried_once_and_not_kept(api, client, team, push):
+def test_repack_that_frees_no_space_is_tried_once_and_discarded(api, client, team, push):
     client.repositories.fork(f"{team}/app", f"{team}-elsewhere/fork")
     assert push(b"1")
     before = packs_of(api.under_test, f"{team}/app")
@@ -154,7 +168,7 @@ def test_a_merge_that_cannot_help_is_tried_once_and_not_kept(api, client, team, 
     assert packs_of(api.under_test, f"{team}/app") == before
 
 
-def test_the_bases_are_merged_before_they_cause_a_refusal(api, push):
+def test_delta_bases_are_repacked_before_they_cause_a_refused_push(api, push):
     for number in range(22):
         assert push(b"%d" % number)
         repack(api)

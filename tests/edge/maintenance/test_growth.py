@@ -104,7 +104,7 @@ def bloated(repos, path):
     return path
 
 
-def test_commits_of_the_api_become_deltas_before_the_packs_are_many(repos, path, tmp_path):
+def test_api_commits_are_delta_compressed_before_the_pack_limit_is_reached(repos, path, tmp_path):
     repos.edit(path, 8)
     shallow = clone(repos.server.url(path), tmp_path / "shallow", "--depth=5")
     assert SIZE < sum(pack.stat().st_size for pack in shallow.rglob("*.pack")) < 1.1 * SIZE
@@ -114,7 +114,7 @@ def test_commits_of_the_api_become_deltas_before_the_packs_are_many(repos, path,
 
 
 @pytest.mark.parametrize("cause", ["pace", "burst"])
-def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, path, cause):
+def test_under_load_a_quick_pack_merge_defers_delta_compression_to_a_repack(repos, path, cause):
     repos.edit(path, PACKS_MAX + 1)
     repos.server.do(repos.maintenance._due.changed())
     with contextlib.ExitStack() as stack:
@@ -128,7 +128,7 @@ def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, pa
     assert repos.size(path) < 1.1 * SIZE
 
 
-def test_under_many_pushes_the_merge_of_a_scan_leaves_the_deltas_to_a_repack(repos, path):
+def test_under_load_a_scheduled_pack_merge_defers_delta_compression_to_a_repack(repos, path):
     repos.edit(path, PACKS_MAX + 1)
     repos.server.do(repos.maintenance._due.changed())
     repos.server.do(repos.maintenance._search())
@@ -137,7 +137,7 @@ def test_under_many_pushes_the_merge_of_a_scan_leaves_the_deltas_to_a_repack(rep
     assert repos.size(path) < 1.1 * SIZE
 
 
-def test_a_merged_pack_arrives_with_its_table_of_changes(repos, path, work, monkeypatch):
+def test_merged_pack_gets_its_changes_table_immediately(repos, path, work, monkeypatch):
     monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)
     for version in range(2):
         work.commit("files", {f"f{n}": b"%d %d" % (n, version) for n in range(40)})
@@ -162,7 +162,9 @@ def push_edits(repos, path, work, count):
 
 
 @pytest.mark.parametrize("thin", [False, True])
-def test_a_few_pushes_are_merged_without_a_long_history(repos, path, tmp_path, thin):
+def test_small_packs_are_merged_without_rewriting_the_large_history_pack(
+    repos, path, tmp_path, thin
+):
     work = WorkTree(tmp_path / "work")
     work.commit("many objects", {f"{number}": f"{number}" for number in range(200)})
     push_edits(repos, path, work, 1)
@@ -176,7 +178,7 @@ def test_a_few_pushes_are_merged_without_a_long_history(repos, path, tmp_path, t
     assert len(repos.packs(path)) == 2
 
 
-def test_a_burst_of_thin_pushes_is_merged_without_a_search(repos, path, tmp_path):
+def test_burst_of_thin_packs_is_merged_without_a_delta_search(repos, path, tmp_path):
     push_edits(repos, path, WorkTree(tmp_path / "work"), PACKS_MAX + 1)
     switch = repos.server.edge.maintenance.pack_switch
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
@@ -185,7 +187,7 @@ def test_a_burst_of_thin_pushes_is_merged_without_a_search(repos, path, tmp_path
     assert max(repos.packs(path).values()) < 1.3 * SIZE
 
 
-def test_the_pause_follows_the_length_of_the_work():
+def test_maintenance_pause_grows_with_the_duration_of_the_work():
     work = pace.Pace()
     with mock.patch.object(pace, "time") as clock:
         for began_s, length_s, pause_s in ((0, 1, 0), (100, 10, 80), (1000, 9000, 3600)):
@@ -201,7 +203,7 @@ def test_optimize_shrinks_a_single_pack_once(repos, bloated):
     assert repos.client.repositories.optimize(bloated).packs_removed == 0
 
 
-def test_an_old_pack_waits_for_its_turn_for_space_and_for_a_load(repos, bloated):
+def test_repack_of_an_old_pack_waits_for_its_schedule_disk_space_and_a_local_copy(repos, bloated):
     edge, before = repos.server.edge, repos.packs(bloated)
     repos.maintain()
     with mock.patch.object(
@@ -219,7 +221,7 @@ def test_an_old_pack_waits_for_its_turn_for_space_and_for_a_load(repos, bloated)
     assert (row.pack_bytes < 1.1 * SIZE, row.arrived_ms) == (True, arrived_ms)
 
 
-def test_a_repack_makes_no_old_pack_young(repos, bloated):
+def test_repack_does_not_combine_old_packs_with_recent_ones(repos, bloated):
     repos.edit(bloated, 1)
     young = repos.view(bloated).pack_rows[-1]
     due = repos.maintenance._repacks.due(repos.view(bloated).repository_id, has_turn=True)
@@ -235,7 +237,7 @@ def test_packs_that_cannot_shrink_are_tried_once(repos, path):
     assert repos.packs(path) == before
 
 
-def test_a_fork_costs_what_was_written_to_it(repos, path):
+def test_fork_uses_disk_space_only_for_its_own_writes(repos, path):
     repos.edit(path, 7)
     forks = [f"{path}-fork{number}" for number in range(2)]
     for fork in forks:
@@ -247,7 +249,7 @@ def test_a_fork_costs_what_was_written_to_it(repos, path):
     assert [len(repos.packs(fork)) for fork in forks] == [7 + 1] * 2
 
 
-def test_a_growing_source_adds_no_copy_for_its_forks(repos, path):
+def test_repack_of_a_growing_source_does_not_duplicate_packs_shared_with_forks(repos, path):
     repos.edit(path, 1)
     forks = [f"{path}-fork{number}" for number in range(5)]
     for fork in forks:
@@ -311,7 +313,9 @@ def forget_as_after_a_restart(repos):
 
 
 @pytest.mark.parametrize("event", ["none", "restart", "upgrade"])
-def test_a_tangled_pack_is_rewritten_once_and_not_in_forks(repos, path, tmp_path, event):
+def test_pack_that_violates_delta_islands_is_rewritten_once_and_not_in_forks(
+    repos, path, tmp_path, event
+):
     missing = push_mirror(repos, path, tmp_path, 520)
     pushed, fork = repos.packs(path), f"{path}-fork"
     repos.client.repositories.fork(path, fork)
@@ -343,7 +347,7 @@ def test_a_tangled_pack_is_rewritten_once_and_not_in_forks(repos, path, tmp_path
     assert pushed.keys() < repos.packs(fork).keys()
 
 
-def test_a_first_push_of_libgit2_is_rewritten_once_so_that_clones_copy_it(repos, path, tmp_path):
+def test_libgit2_pack_with_ref_deltas_is_rewritten_once_without_them(repos, path, tmp_path):
     """libgit2 names every base by its id, and a clone would rewrite each of those deltas."""
     pack, (*_, head) = tangled_pack(520, 0)
     git("init", "--bare", "--object-format=sha1", cwd=tmp_path)
@@ -362,7 +366,7 @@ def test_a_first_push_of_libgit2_is_rewritten_once_so_that_clones_copy_it(repos,
     assert repos.packs(path) == rewritten
 
 
-def test_a_pack_with_few_missing_bases_is_checked_once_and_stays(repos, path, tmp_path):
+def test_pack_with_few_delta_island_violations_is_checked_once_and_kept(repos, path, tmp_path):
     missing = push_mirror(repos, path, tmp_path, 20)
     switch = repos.server.edge.maintenance.pack_switch
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
@@ -373,7 +377,9 @@ def test_a_pack_with_few_missing_bases_is_checked_once_and_stays(repos, path, tm
     assert (built.count(repos.view(path).repository_id), missing()) == (1, 2 * 20)
 
 
-def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, path, tmp_path):
+def test_delta_island_repack_waits_for_space_a_local_copy_its_table_and_throttling(
+    repos, path, tmp_path
+):
     edge, maintenance = repos.server.edge, repos.maintenance
     paths = path, f"{path}-second"
     counts = [push_mirror(repos, one, tmp_path, 520) for one in paths]
@@ -406,7 +412,7 @@ def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, pa
     assert [missing() for missing in counts] == [0, 0]
 
 
-def test_short_merges_rest_until_the_state_changes(repos, path):
+def test_quick_pack_merge_job_goes_idle_once_nothing_is_left_to_merge(repos, path):
     (job,) = (job for job in repos.maintenance.jobs() if job.name == "short merges")
     repos.write(path, "notes", *(b"%d" % number for number in range(PACKS_MAX + 1)))
     assert repos.server.do(job.step()) is not IDLE

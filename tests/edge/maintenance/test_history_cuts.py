@@ -42,7 +42,7 @@ def has_history(server):
 
 
 @pytest.mark.parametrize(("retention_s", "is_due"), [(0, False), (86_400, True)])
-def test_without_a_retention_no_regular_cut_is_ever_due(server, retention_s, is_due):
+def test_history_truncation_is_scheduled_only_if_a_retention_is_set(server, retention_s, is_due):
     edge = server.edge
     settings = edge.config.storage.model_copy(update={"history_retention_s": retention_s})
     cuts = HistoryCuts(
@@ -58,7 +58,9 @@ def test_without_a_retention_no_regular_cut_is_ever_due(server, retention_s, is_
     assert job.schedule.is_due() == is_due
 
 
-def test_no_regular_cut_runs_while_a_waiting_event_is_from_the_future(server, has_history):
+def test_history_is_not_truncated_while_a_pending_webhook_event_has_a_future_time(
+    server, has_history
+):
     def cut_with_event(from_now_ms):
         state = WebhookState(waiting_since_ms=server.edge.base.clock.now_ms() + from_now_ms)
         policy = {"kind": WEBHOOK_STATE, "scope": "/", "record": state.SerializeToString()}
@@ -72,7 +74,7 @@ def test_no_regular_cut_runs_while_a_waiting_event_is_from_the_future(server, ha
 
 
 @pytest.mark.parametrize(("lost_group", "error"), [(1, Unavailable), (0, OutcomeUnknown)])
-def test_a_failed_cut_says_whether_it_may_have_removed_rows(
+def test_failed_history_truncation_reports_whether_it_may_have_removed_rows(
     server, has_history, monkeypatch, lost_group, error
 ):
     real = server.core.propose

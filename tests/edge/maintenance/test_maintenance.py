@@ -37,7 +37,7 @@ def fsck(api: Api, path: str, tips: dict[str, str]) -> None:
     git("--git-dir", str(folder), "fsck", "--full", "--strict")
 
 
-def test_all_packs_become_one_and_clones_are_the_same(
+def test_optimize_merges_all_packs_into_one_without_changing_clones(
     api: Api, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     heads = push_many(api, work, path, 7)
@@ -62,7 +62,9 @@ def test_all_packs_become_one_and_clones_are_the_same(
     assert (again.packs_before, again.packs_removed) == (1, 0)
 
 
-def test_the_own_check_leaves_the_replicas_their_time(api: Api, work: WorkTree, path: str) -> None:
+def test_pack_replication_in_optimize_gets_twice_the_worker_timeout(
+    api: Api, work: WorkTree, path: str
+) -> None:
     push_many(api, work, path, 2)
     core = api.under_test.core
     with mock.patch.object(core, "replicate_pack", wraps=core.replicate_pack) as replicate:
@@ -70,7 +72,9 @@ def test_the_own_check_leaves_the_replicas_their_time(api: Api, work: WorkTree, 
     assert replicate.call_args.args[3] == 2 * StorageLimits.worker_timeout_s
 
 
-def test_push_in_between_is_kept_as_a_new_tail(api: Api, work: WorkTree, path: str) -> None:
+def test_push_during_optimize_is_kept_as_a_separate_pack(
+    api: Api, work: WorkTree, path: str
+) -> None:
     push_many(api, work, path, 4)
     core = api.under_test.core
 
@@ -86,7 +90,7 @@ def test_push_in_between_is_kept_as_a_new_tail(api: Api, work: WorkTree, path: s
     assert view.refs[b"refs/heads/main"].hex() == work.head()
 
 
-def test_stale_removal_is_tried_again_with_what_is_there_now(
+def test_optimize_overtaken_by_another_retries_with_the_current_packs(
     api: Api, work: WorkTree, path: str
 ) -> None:
     push_many(api, work, path, 4)
@@ -100,7 +104,7 @@ def test_stale_removal_is_tried_again_with_what_is_there_now(
     assert (outcome.packs_after, outcome.packs_removed) == (1, 2)
 
 
-def test_replicas_that_can_say_nothing_any_more_are_not_waited_for(
+def test_optimize_stops_waiting_for_replicas_once_its_packs_were_replaced(
     api: Api, work: WorkTree, path: str
 ) -> None:
     """Their packs were replaced, and removed: they said "not yet" until the time was over."""
@@ -117,7 +121,7 @@ def test_replicas_that_can_say_nothing_any_more_are_not_waited_for(
     assert (outcome.packs_before, outcome.packs_removed) == (1, 0)
 
 
-def test_without_a_leader_nothing_is_changed(api: Api, work: WorkTree, path: str) -> None:
+def test_optimize_without_a_leader_changes_nothing(api: Api, work: WorkTree, path: str) -> None:
     push_many(api, work, path, 3)
     view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     core = api.under_test.core
@@ -164,7 +168,7 @@ def test_prune_removes_what_a_forced_push_left_after_the_grace_time(
 
 
 @pytest.mark.parametrize(("grace_s", "packs_removed"), [(0.0, 2), (3600.0, 0), (None, 0)])
-def test_prune_grace_s_is_the_grace_time_of_a_prune_that_names_none(
+def test_prune_grace_s_setting_is_the_default_grace_period(
     work: WorkTree, tmp_path: Path, grace_s: float | None, packs_removed: int
 ) -> None:
     storage = {} if grace_s is None else {"prune_grace_s": grace_s}
@@ -217,7 +221,9 @@ def test_push_verified_before_a_prune_is_verified_again(
     assert bytes.fromhex(heads[0]) in view.packs
 
 
-def test_api_and_its_limits(api: Api, work: WorkTree, path: str) -> None:
+def test_optimize_and_prune_rpcs_work_and_reject_invalid_requests(
+    api: Api, work: WorkTree, path: str
+) -> None:
     push_many(api, work, path, 3)
     answer = api.call(
         api.repositories.OptimizeRepository, repository_pb2.OptimizeRepositoryRequest(path=path)
@@ -239,7 +245,7 @@ def test_api_and_its_limits(api: Api, work: WorkTree, path: str) -> None:
     assert api.refused(api.repositories.OptimizeRepository, missing).code == "NOT_FOUND"
 
 
-def test_leader_consolidates_by_itself_and_nobody_else(tmp_path: Path) -> None:
+def test_leader_consolidates_packs_automatically(tmp_path: Path) -> None:
     with looked_after(tmp_path, packs_max=5) as server:
         work = WorkTree(tmp_path / "work")
         for number in range(9):
@@ -253,7 +259,7 @@ def test_leader_consolidates_by_itself_and_nobody_else(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("part", "merged"), [(0.3, True), (1.0, False)])
-def test_packs_that_repeat_objects_are_merged_before_they_are_many(
+def test_packs_with_duplicate_objects_are_merged_before_the_pack_limit(
     tmp_path: Path, part: float, merged: bool, monkeypatch
 ) -> None:
     """A thin pack is stored with the bases of its deltas."""
@@ -324,7 +330,7 @@ def push_to(server: EdgeUnderTest, work: WorkTree, path: str, count: int) -> Non
 
 
 @pytest.mark.parametrize("kind", ["optimize", "prune"])
-def test_packs_are_merged_at_once_while_a_long_run_hangs(
+def test_small_pack_merges_proceed_while_a_long_maintenance_run_hangs(
     never_searched: EdgeUnderTest, work: WorkTree, tmp_path: Path, kind: str
 ) -> None:
     """Those of another repository, and the new packs of the long run's own repository."""
@@ -360,7 +366,7 @@ def test_packs_are_merged_at_once_while_a_long_run_hangs(
     clone(server.url("r"), tmp_path / "clone")
 
 
-def test_a_merge_that_is_not_short_waits_for_long_runs_and_shows_in_a_metric(
+def test_large_pack_merge_waits_for_long_runs_and_shows_in_a_metric(
     never_searched: EdgeUnderTest, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = never_searched
@@ -379,7 +385,7 @@ def test_a_merge_that_is_not_short_waits_for_long_runs_and_shows_in_a_metric(
     eventually(lambda: len(packs_of(server)) <= 3 and shows(0), timeout_s=60, what="merged")
 
 
-def test_more_packs_than_one_command_takes_are_merged_in_steps(
+def test_more_packs_than_fit_one_log_entry_are_merged_in_steps(
     api: Api, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(maintenance_plan, "RUN_PACKS_MAX", 3)

@@ -128,7 +128,7 @@ def wrong_tables(walks):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_wrong_estimates_put_off_a_prune_only_until_the_next_walk(
+def test_wrong_estimate_delays_a_prune_only_until_the_next_full_walk(
     repository, dead, wrong_tables, restarts, monkeypatch, tmp_path
 ):
     node, pruning, repository_id = (
@@ -163,12 +163,12 @@ def test_wrong_estimates_put_off_a_prune_only_until_the_next_walk(
     assert dead not in repository.view.packs
 
 
-def test_a_periodic_scan_prunes_at_once_what_its_estimate_finds(repository, dead):
+def test_periodic_scan_immediately_prunes_the_garbage_that_it_estimates(repository, dead):
     repository.scan()
     assert dead not in repository.view.packs
 
 
-def test_after_a_walk_the_periodic_scans_estimate_again(repository, walks):
+def test_periodic_scan_returns_to_estimates_after_a_full_reachability_walk(repository, walks):
     repository.clock.days += TURNS_PER_WALK
     for _ in range(2):
         repository.commit("main")
@@ -177,7 +177,9 @@ def test_after_a_walk_the_periodic_scans_estimate_again(repository, walks):
     assert [call.args[0].may_estimate for call in walks.call_args_list] == [False, True]
 
 
-def test_a_walk_that_falls_due_during_an_estimate_is_not_skipped(repository, dead, walks):
+def test_full_walk_that_becomes_due_during_a_garbage_estimate_is_not_skipped(
+    repository, dead, walks
+):
     def slow_estimate(*_):
         repository.clock.days += TURNS_PER_WALK
         walks.side_effect = None
@@ -189,14 +191,16 @@ def test_a_walk_that_falls_due_during_an_estimate_is_not_skipped(repository, dea
     assert [call.args[0].may_estimate for call in walks.call_args_list] == [True, False]
 
 
-def test_an_estimate_is_not_repeated_for_the_same_packs_and_refs(repository, walks, wrong_tables):
+def test_garbage_estimate_is_not_repeated_for_unchanged_packs_and_refs(
+    repository, walks, wrong_tables
+):
     repository.pass_days()
     repository.scan()
     repository.scan()
     assert walks.call_count == 1
 
 
-def test_a_scan_that_walks_in_place_of_an_estimate_needs_no_later_walk(repository, walks):
+def test_scan_that_did_a_full_walk_instead_of_an_estimate_needs_no_later_walk(repository, walks):
     walks.side_effect = lambda *_: Pruned(0, is_estimate=False)
     repository.pass_days()
     repository.scan()
@@ -205,7 +209,7 @@ def test_a_scan_that_walks_in_place_of_an_estimate_needs_no_later_walk(repositor
     assert not repository.is_due()
 
 
-def test_an_unchanged_repository_is_estimated_once_and_walked_once(repository):
+def test_unchanged_repository_gets_one_garbage_estimate_and_one_full_walk(repository):
     repository.pass_days()
     repository.scan()
     repository.pass_days()
@@ -219,7 +223,9 @@ def test_an_unchanged_repository_is_estimated_once_and_walked_once(repository):
 
 
 @pytest.mark.parametrize("cause", ["a size limit", "a prune", "an erasure"])
-def test_only_a_periodic_scan_relies_on_an_estimate(api, repository, dead, wrong_tables, cause):
+def test_only_periodic_scans_skip_a_prune_based_on_a_garbage_estimate(
+    api, repository, dead, wrong_tables, cause
+):
     repository.scan()
     assert dead in repository.view.packs
 
@@ -243,7 +249,7 @@ def test_a_clean_repository_is_not_due_until_it_changes(repository):
 
 
 @pytest.mark.parametrize("young", ["pack", "file", "former value"])
-def test_what_the_grace_time_protected_is_checked_again_later(repository, young):
+def test_data_kept_by_the_grace_period_is_checked_again_later(repository, young):
     repository.commit("topic")
     repository.pass_days()
     if young == "pack":
@@ -259,7 +265,7 @@ def test_what_the_grace_time_protected_is_checked_again_later(repository, young)
     assert repository.is_due()
 
 
-def test_only_the_checks_of_unknown_repositories_are_forgotten(repository):
+def test_cached_prune_results_are_dropped_only_for_unknown_repositories(repository):
     repository.pass_days()
     repository.prune_automatically()
     repository.pruning.forget({repository.view.repository_id})
@@ -274,14 +280,14 @@ def test_a_repository_with_only_young_packs_is_not_walked(repository, walks):
     assert walks.call_count == 0
 
 
-def test_a_manual_prune_relies_on_no_earlier_walk(api, repository, walks):
+def test_manual_prune_always_walks_the_repository_again(api, repository, walks):
     repository.pass_days()
     for _ in range(2):
         run_maintenance(api, repository.path, "prune", grace_s=None)
     assert walks.call_count == 2
 
 
-def test_a_failed_prune_stays_due_and_the_next_one_does_its_work(repository, dead, monkeypatch):
+def test_failed_prune_stays_due_and_succeeds_on_retry(repository, dead, monkeypatch):
     with monkeypatch.context() as patch:
         no_majority = mock.AsyncMock(side_effect=Unavailable("no majority"))
         patch.setattr(repository.node.core, "before_prune", no_majority)
@@ -301,7 +307,9 @@ def test_an_automatic_prune_rewrites_no_pack_above_its_limit(repository, dead, m
     assert dead in repository.view.packs
 
 
-def test_a_prune_with_a_grace_time_of_its_own_ignores_the_pause(api, repository, dead, monkeypatch):
+def test_prune_with_an_explicit_grace_period_ignores_the_deletion_pause(
+    api, repository, dead, monkeypatch
+):
     monkeypatch.setattr(repository.node.core, "condition", CoreCondition(deletion_pause_s=60))
     run_maintenance(api, repository.path, "prune", grace_s=HOUR_S)
     assert dead not in repository.view.packs
@@ -325,7 +333,9 @@ def test_replicas_check_a_prune_in_advance(client, repository, has_new_pack):
     assert [pack.digest for pack in core.replicated] == checked
 
 
-def test_no_prune_is_proposed_after_a_deletion(client, repository, dead, monkeypatch):
+def test_no_prune_is_proposed_after_the_repository_is_deleted(
+    client, repository, dead, monkeypatch
+):
     async def delete():
         await asyncio.to_thread(client.repositories.delete, repository.path)
 
@@ -338,7 +348,9 @@ def test_no_prune_is_proposed_after_a_deletion(client, repository, dead, monkeyp
 
 
 @pytest.mark.parametrize("lookup", ["prune_roots", "repository"])
-def test_a_repository_that_leaves_the_state_is_not_found(repository, dead, monkeypatch, lookup):
+def test_repository_that_vanishes_during_a_scan_raises_not_found(
+    repository, dead, monkeypatch, lookup
+):
     storage = mock.Mock(wraps=repository.pruning._storage, **{f"{lookup}.return_value": None})
     monkeypatch.setattr(repository.pruning, "_storage", storage)
     with pytest.raises(NotFound):
@@ -386,7 +398,7 @@ def test_a_prune_that_another_prune_overtakes_starts_over(repository, dead, monk
     ("pruned", "is_dropped"),
     [("fork", False), ("fork, by hand", True), ("fork without source", True), ("source", True)],
 )
-def test_only_a_forks_automatic_prune_spares_a_shared_pack(
+def test_pack_shared_with_the_source_is_kept_only_by_a_forks_automatic_prune(
     api, client, repository, pruned, is_dropped
 ):
     commit = repository.commit("topic")

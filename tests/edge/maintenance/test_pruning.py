@@ -59,7 +59,7 @@ def metrics(server: EdgeUnderTest) -> str:
     return server.edge.base.metrics.text().decode()
 
 
-def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again(
+def test_concurrent_pushes_make_a_prune_retry_without_rebuilding_its_pack(
     api: Api, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     gone = force_away(api, work, path)
@@ -91,7 +91,7 @@ def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again
 
 
 @pytest.mark.parametrize("mode", ["40755", "42775"])
-def test_a_folder_of_an_odd_mode_is_a_folder(
+def test_tree_with_a_nonstandard_mode_is_cloned_and_survives_a_prune(
     api: Api, work: WorkTree, path: str, tmp_path: Path, mode: str
 ) -> None:
     """Old tools wrote such trees. What was in them was sent to nobody, and a prune dropped it."""
@@ -117,7 +117,7 @@ def test_a_folder_of_an_odd_mode_is_a_folder(
 
 
 @pytest.mark.parametrize("how", ["ref", "parent"])
-def test_what_a_push_in_between_needs_again_stays(
+def test_objects_made_reachable_by_a_concurrent_push_are_not_pruned(
     api: Api, work: WorkTree, path: str, tmp_path: Path, how: str
 ) -> None:
     gone = force_away(api, work, path)
@@ -142,7 +142,7 @@ def test_what_a_push_in_between_needs_again_stays(
     clone(url, tmp_path / "clone", "--branch=back")
 
 
-def test_prune_overtaken_by_a_consolidation_is_not_refused_for_ever(
+def test_prune_overtaken_by_a_consolidation_succeeds_on_retry(
     api: Api, work: WorkTree, path: str
 ) -> None:
     """What was built anew was proposed for the revision at which the first one had been refused,
@@ -154,7 +154,9 @@ def test_prune_overtaken_by_a_consolidation_is_not_refused_for_ever(
     assert bytes.fromhex(gone) not in view_of(api, path).packs
 
 
-def test_an_automatic_prune_stops_if_the_pause_has_begun(work: WorkTree, tmp_path: Path) -> None:
+def test_automatic_prune_does_nothing_while_deletion_is_paused(
+    work: WorkTree, tmp_path: Path
+) -> None:
     with serving_api(tmp_path / "data", storage={"prune_grace_s": 0}) as api:
         gone = force_away(api, work, "r", 50_000)
         node = api.under_test
@@ -168,7 +170,9 @@ def test_an_automatic_prune_stops_if_the_pause_has_begun(work: WorkTree, tmp_pat
 
 
 @pytest.mark.parametrize("is_cut_first", [True, False], ids=["before any work", "meanwhile"])
-def test_a_grace_time_beyond_the_cut_history_is_refused(work, tmp_path, monkeypatch, is_cut_first):
+def test_grace_period_longer_than_the_retained_history_is_refused(
+    work, tmp_path, monkeypatch, is_cut_first
+):
     """Only the history says that the commit was reachable until two days ago."""
     days, real_ns = 0, time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: real_ns() + days * DAY_S * 10**9)
@@ -218,7 +222,9 @@ def test_a_repository_that_is_deleted_meanwhile_is_not_pruned(api, work, path, m
     assert bytes.fromhex(gone) in view_of(api, path).packs
 
 
-def test_prune_gives_way_to_pushes_only_so_often(work: WorkTree, tmp_path: Path) -> None:
+def test_prune_fails_after_prune_attempts_max_concurrent_pushes(
+    work: WorkTree, tmp_path: Path
+) -> None:
     """storage.prune_attempts_max"""
     with serving_api(tmp_path / "data", storage={"prune_attempts_max": 3}) as api:
         gone = force_away(api, work, "r")
@@ -247,7 +253,7 @@ def test_prune_gives_way_to_pushes_only_so_often(work: WorkTree, tmp_path: Path)
         ({"consolidation_bytes_max": 100}, False),
     ],
 )
-def test_leader_prunes_by_itself_what_is_dead_for_long_enough(
+def test_leader_automatically_prunes_objects_unreachable_past_the_grace_period(
     work: WorkTree, tmp_path: Path, storage: dict[str, Any], is_pruned: bool
 ) -> None:
     settings = {"prune_interval_s": 0.05, "prune_grace_s": 0.0, "packs_max": 10, **storage}

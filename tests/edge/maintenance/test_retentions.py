@@ -92,7 +92,7 @@ def test_all_tombstones_are_searched_again_only_after_a_resumed_run(api, monkeyp
     assert search.call_count == 2
 
 
-def test_prunes_survive_restarts_a_pause_and_a_clock_that_was_ahead(api, work):
+def test_prune_schedule_survives_restarts_a_deletion_pause_and_a_clock_jump(api, work):
     server, edge, pruned = api.under_test, api.under_test.edge, []
     for path in "ab":
         push_many(api, work, path, 1)

@@ -45,7 +45,9 @@ def rewind(client, off_s=0):
     return client.call(RewindTimeRequest(now={"seconds": int(time.time()) + off_s}))
 
 
-def test_only_the_credentials_that_should_work_do(api, client, team, endpoint, tmp_path):
+def test_after_a_rewind_valid_credentials_work_and_revoked_or_future_ones_do_not(
+    api, client, team, endpoint, tmp_path
+):
     app = client.repositories.create(f"{team}/app").path
     user, leaver, platform = add_user(api, "read"), add_user(api, "read"), Platform(api, team)
     good = [user.token, mint(api, app), platform.token(sub="bob")]
@@ -92,7 +94,9 @@ def test_a_node_uses_the_corrected_time_before_its_next_poll(api, client, team):
     assert (verdict, a_year_later) == ("OK", "UNAUTHENTICATED")
 
 
-def test_what_the_jump_destroyed_is_named(api, client, team, endpoint, tmp_path):
+def test_rewind_lists_the_repositories_destroyed_by_the_clock_jump(
+    api, client, team, endpoint, tmp_path
+):
     run = runner(tmp_path, endpoint)
     gone, purged = (client.repositories.create(f"{team}/{name}") for name in ("gone", "purged"))
     client.repositories.delete(gone.path)
@@ -108,7 +112,9 @@ def test_what_the_jump_destroyed_is_named(api, client, team, endpoint, tmp_path)
     assert [path for path in rewind(client).unrecoverable if team in path] == [gone.path]
 
 
-def test_nothing_expires_in_the_pause_and_what_is_whole_can_be_undeleted(api, client, team, work):
+def test_nothing_expires_while_deletion_is_paused_and_intact_repos_can_be_undeleted(
+    api, client, team, work
+):
     repositories, edge, ids = client.repositories, api.under_test.edge, {}
     brief = repositories.create(f"{team}/brief", expires_in_s=3600)
     for name in ("brief", "whole", "swept"):
@@ -134,7 +140,9 @@ def test_nothing_expires_in_the_pause_and_what_is_whole_can_be_undeleted(api, cl
 
 
 @pytest.mark.parametrize("cause", ["the pause has ended", "history was cut"])
-def test_nothing_comes_back_whose_files_may_be_gone(api, client, team, cause):
+def test_deleted_repository_whose_files_may_be_gone_is_reported_unrecoverable(
+    api, client, team, cause
+):
     node = api.under_test
     client.repositories.delete(path := client.repositories.create(f"{team}/gone").path)
     cut_ms = node.edge.base.clock.now_ms() + 1
@@ -146,7 +154,7 @@ def test_nothing_comes_back_whose_files_may_be_gone(api, client, team, cause):
     assert path in rewind(client).unrecoverable
 
 
-def test_a_retry_whose_answer_the_jump_dropped_is_not_called_rejected(api, client, team):
+def test_retry_whose_result_was_lost_in_the_clock_jump_gets_outcome_unknown(api, client, team):
     client.repositories.create(f"{team}/app")
     request_id = str(new_request_uuid())
     client.repositories.delete(f"{team}/app")  # as that request would have
@@ -157,14 +165,16 @@ def test_a_retry_whose_answer_the_jump_dropped_is_not_called_rejected(api, clien
         client.repositories.delete(f"{team}/app", request_id=request_id)
 
 
-def test_a_clock_before_this_release_is_refused_although_the_caller_agrees(api):
+def test_rewind_to_a_time_before_this_release_is_refused(api):
     with pytest.raises(Rejected, match="before this release"):
         api.under_test.edge.maintenance.time_rewind._check_clocks(
             RewindTimeRequest(now={"seconds": 5}), 5000
         )
 
 
-def test_a_moment_is_refused_only_where_changes_have_no_date(api, client, team, work):
+def test_point_in_time_read_is_refused_only_if_changes_were_made_during_the_jump(
+    api, client, team, work
+):
     def push(name):
         work.commit("more")
         work.git("push", api.under_test.url(f"{team}/{name}"), "main")
@@ -187,7 +197,7 @@ def test_a_moment_is_refused_only_where_changes_have_no_date(api, client, team, 
     assert tip in listing("busy", answer.to_time.ToJsonString()).stdout
 
 
-def test_a_wrong_clock_is_refused_and_an_interrupted_run_is_finished(api, client):
+def test_rewind_refuses_a_wrong_clock_and_completes_after_an_interruption(api, client):
     core, propose = api.under_test.core, api.under_test.core.propose
 
     async def without_directory(group, *rest):

@@ -128,7 +128,7 @@ SLOW_RUNS = [
     ("seed", "weeks", "option", "sends_deltas"),
     [(3, 3, "max_repository_bytes", True), *SLOW_RUNS],
 )
-def test_a_limit_stops_neither_prunes_nor_pushes(
+def test_weeks_of_pushes_and_prunes_succeed_under_a_size_limit(
     api, client, work, tmp_path, monkeypatch, seed, weeks, option, sends_deltas
 ):
     chance = random.Random(seed)

@@ -19,7 +19,9 @@ def _one_front():
 
 
 @pytest.mark.parametrize("way", ["http", pytest.param("ssh", marks=needs_openssh)])
-def test_a_front_never_lists_stale_refs(api, old, team, tmp_path, monkeypatch, way):
+def test_front_process_never_lists_stale_refs_of_a_mirrored_folder(
+    api, old, team, tmp_path, monkeypatch, way
+):
     node = api.under_test
     assert node.edge.fronts.count
     folder = MirrorFolder(wait_s=PATIENCE_S)

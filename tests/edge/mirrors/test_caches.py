@@ -78,7 +78,7 @@ def odd_commit(old, ref, entry="file", author="a <a@example.org>"):
 
 
 @pytest.mark.parametrize(("old", "version"), [("sha1", 0), ("sha256", 2)], indirect=["old"])
-def test_each_kind_of_clone_has_the_forges_result(old, cache, tmp_path, version):
+def test_each_kind_of_clone_matches_a_direct_clone_of_the_forge(old, cache, tmp_path, version):
     cache()
     if version == 0:  # the forge is as old as the client
         old.hook = lambda handler: handler.headers.__delitem__("Git-Protocol")
@@ -100,7 +100,9 @@ def test_each_kind_of_clone_has_the_forges_result(old, cache, tmp_path, version)
 
 @pytest.mark.parametrize("old", ["sha256"], indirect=True)
 @pytest.mark.parametrize("version", [0, 2])
-def test_an_empty_forge_may_still_change_its_format(old, cache, tmp_path, version):
+def test_empty_upstream_repository_may_still_change_its_object_format(
+    old, cache, tmp_path, version
+):
     cache()
     with old.undecided():
         assert refs_of(old.here) == {}
@@ -108,7 +110,7 @@ def test_an_empty_forge_may_still_change_its_format(old, cache, tmp_path, versio
     assert git("rev-parse", "HEAD", cwd=tmp_path / "clone").stdout.strip() == old.first
 
 
-def test_a_listing_asks_and_changes_only_its_prefixes(api, old, cache, work):
+def test_ref_listing_queries_and_updates_only_the_requested_prefixes(api, old, cache, work):
     cache()
     advance(old, "refs/pipelines/7")
     work.git("fetch", old.here, "refs/pipelines/7", "topic")
@@ -122,7 +124,7 @@ def test_a_listing_asks_and_changes_only_its_prefixes(api, old, cache, work):
     assert "refs/heads/topic" in stored(api, old)
 
 
-def test_a_commit_that_no_ref_reaches_comes_by_id_and_is_let_go(api, old, cache, work, monkeypatch):
+def test_unreachable_commit_is_fetched_by_id_and_later_expires(api, old, cache, work, monkeypatch):
     monkeypatch.setattr(runner, "_TEND_S", 0.05)
     monkeypatch.setattr(runner, "_SPREAD_S_MAX", 0)
     cache()
@@ -138,7 +140,7 @@ def test_a_commit_that_no_ref_reaches_comes_by_id_and_is_let_go(api, old, cache,
     assert old.asked == []  # an idle repository costs the forge nothing
 
 
-def test_refs_of_old_pipelines_do_not_pile_up(api, old, cache, work, monkeypatch):
+def test_old_ci_pipeline_refs_are_removed_from_the_cache(api, old, cache, work, monkeypatch):
     monkeypatch.setattr(runner, "_TEND_S", 0.05)
     monkeypatch.setattr(runner, "_SPREAD_S_MAX", 0)
     cache()
@@ -150,7 +152,7 @@ def test_refs_of_old_pipelines_do_not_pile_up(api, old, cache, work, monkeypatch
     eventually(lambda: set(stored(api, old)) == set(refs[1:]))
 
 
-def test_patterns_of_refs_also_limit_ids(old, cache, work):
+def test_ref_patterns_also_restrict_fetches_by_object_id(old, cache, work):
     cache(refs=["main"])
     advance(old)
     outside = advance(old, "refs/pull/1/head")
@@ -159,7 +161,7 @@ def test_patterns_of_refs_also_limit_ids(old, cache, work):
     assert set(refs_of(old.here)) - {"HEAD"} == {MAIN}
 
 
-def test_jobs_share_a_download_which_holds_up_no_other_repository(old, cache, tmp_path):
+def test_concurrent_clones_share_a_download_that_blocks_no_other_repository(old, cache, tmp_path):
     cache()
     bare_clone(old.bare, old.served.root / "other.git")
     proceed = threading.Event()
@@ -175,7 +177,7 @@ def test_jobs_share_a_download_which_holds_up_no_other_repository(old, cache, tm
     assert downloads(old) == 2
 
 
-def test_a_refused_ref_has_a_status_and_holds_up_no_other(old, cache, work):
+def test_refused_ref_shows_in_the_status_and_blocks_no_other_ref(old, cache, work):
     cache()
     odd_commit(old, "refs/heads/harmless", author="a<a@example.org>")
     odd_commit(old, "refs/heads/evil", entry=".git")
@@ -196,7 +198,7 @@ def test_a_refused_ref_has_a_status_and_holds_up_no_other(old, cache, work):
     eventually(lambda: not refused())
 
 
-def test_an_explicit_fsck_setting_holds_until_it_is_taken_back(api, old, cache, work):
+def test_explicit_fsck_setting_applies_until_it_is_removed(api, old, cache, work):
     cache()
     odd_commit(old, "refs/heads/odd", author="a<a@example.org>")
     edge = api.under_test.edge
@@ -224,7 +226,7 @@ def test_a_new_credential_restarts_no_download(old, cache, team, tmp_path):
     assert (first.exception(), second.exception(), downloads(old)) == (None, None, 1)
 
 
-def test_urls_of_azure_devops_get_no_suffix(api, old, cache, team, work):
+def test_azure_devops_urls_get_no_dot_git_suffix(api, old, cache, team, work):
     bare_clone(old.bare, old.served.root / "shop/_git/app")
     cache()
     work.git("fetch", api.under_test.url(f"{team}/shop/_git/app"), old.first)
@@ -255,7 +257,7 @@ def test_readers_share_a_listing_that_began_after_they_arrived(api, old, cache):
     assert (len(one.view.refs), len(old.asked)) == (3, 2)
 
 
-def test_a_busy_session_stays_small(api, old, cache, monkeypatch):
+def test_forge_session_caches_are_bounded(api, old, cache, monkeypatch):
     monkeypatch.setattr(forge_sessions, "_CONFIRMED_MAX", 5)
     monkeypatch.setattr(forge_sessions, "_OLDER_COST_MAX", 5)
     cache()
@@ -269,7 +271,9 @@ def test_a_busy_session_stays_small(api, old, cache, monkeypatch):
     assert len(session.listings()) == 3
 
 
-def test_only_new_ids_get_refs_and_the_latest_are_the_haves(api, old, cache, work, monkeypatch):
+def test_fetch_by_id_stores_refs_for_new_ids_only_and_sends_the_latest_as_haves(
+    api, old, cache, work, monkeypatch
+):
     monkeypatch.setattr(cache_filling, "_MINUTE_MS", 1)
     monkeypatch.setattr(cache_filling, "_BY_ID_HAVES", 1)
     cache()
@@ -283,7 +287,7 @@ def test_only_new_ids_get_refs_and_the_latest_are_the_haves(api, old, cache, wor
     assert list(stored(api, old).values()) == commits
 
 
-def test_a_fetch_brings_the_tags_that_another_node_has_listed(api, old, cache, work):
+def test_fetch_with_include_tag_gets_tags_that_this_node_has_not_listed(api, old, cache, work):
     cache()
     work.git("fetch", old.here, "main:before")
     old.git("tag", "--annotate", "--message=two", "v2", "main")
@@ -294,7 +298,7 @@ def test_a_fetch_brings_the_tags_that_another_node_has_listed(api, old, cache, w
     assert b"PACK\0\0\0\2\0\0\0\5" in reply  # a commit, a tree, a file and two tags
 
 
-def test_a_redirect_ends_when_a_new_repository_takes_the_path(old, cache):
+def test_redirect_is_not_followed_once_a_new_repository_takes_the_path(old, cache):
     cache()
     bare_clone(old.bare, old.served.root / "moved.git")
     commit = advance(old)
@@ -306,7 +310,7 @@ def test_a_redirect_ends_when_a_new_repository_takes_the_path(old, cache):
     assert refs_of(old.here)[MAIN] == commit
 
 
-def test_a_listing_that_ends_after_its_header_is_no_empty_repository(old, cache, work):
+def test_truncated_ref_advertisement_is_an_error_not_an_empty_repository(old, cache, work):
     cache()
     body, kind = (
         b"001e# service=git-upload-pack\n0000",
@@ -334,7 +338,9 @@ def test_rules_and_quotas_hold_also_for_a_fetch_by_id(old, cache, team, work):
     ("status", "refuse_stale", "is_served"),
     [(502, False, True), (502, True, False), (401, False, False), (404, False, False)],
 )
-def test_only_an_outage_gives_old_refs(old, cache, work, tmp_path, status, refuse_stale, is_served):
+def test_stale_refs_are_served_only_during_a_forge_outage(
+    old, cache, work, tmp_path, status, refuse_stale, is_served
+):
     cache(refuse_stale=refuse_stale)
     work.git("fetch", old.here, "main")
     fail(old, status)
@@ -353,7 +359,9 @@ def test_an_unreadable_ca_file_is_named(api, old, cache, work, tmp_path, monkeyp
     assert "cannot load imports.ca_file" in refusal(work, old.here, "main")
 
 
-def test_in_an_outage_no_other_branch_passes_for_the_default(api, old, cache, work, tmp_path):
+def test_in_an_outage_clone_fails_if_the_default_branch_is_not_cached(
+    api, old, cache, work, tmp_path
+):
     cache()
     commit = advance(old, "topic")
     work.git("fetch", "--no-tags", old.here, "topic")
@@ -385,7 +393,7 @@ def test_a_hung_request_holds_up_no_later_reader(old, cache, monkeypatch):
         proceed.set()
 
 
-def test_one_fault_is_repeated_and_a_pause_holds_for_all_repositories(old, cache, work):
+def test_forge_502_is_retried_and_retry_after_applies_to_all_repositories(old, cache, work):
     cache(wait_s=100, refuse_stale=True)
     old.hook = lambda handler: old.asked.count(handler.body) == 1 and (answer(handler, 502) or True)
     work.git("fetch", old.here, "main")
@@ -416,7 +424,7 @@ def serve_lfs(old, *contents):
     return sent
 
 
-def test_a_cache_that_becomes_a_complete_folder_gets_its_lfs_files(api, old, cache, work, team):
+def test_cache_converted_to_a_full_mirror_downloads_all_lfs_files(api, old, cache, work, team):
     cache()
     sent = serve_lfs(old, b"former", b"latest")
     for content in b"former", b"latest":
@@ -430,7 +438,7 @@ def test_a_cache_that_becomes_a_complete_folder_gets_its_lfs_files(api, old, cac
     assert not old.client.repositories.size(old.path).is_partial
 
 
-def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint, team, tmp_path):
+def test_lfs_files_are_downloaded_on_demand(api, old, cache, work, endpoint, team, tmp_path):
     cache()
     files = b"old", b"new", b"raw", b"packed", b"read"
     sent, lfs = serve_lfs(old, *files), Lfs(api.under_test.address, old.path)
@@ -478,7 +486,9 @@ def test_sync_stores_all_branches_and_tags(api, old, cache):
     assert set(stored(api, old)) == {MAIN, "refs/heads/topic", "refs/tags/v1"}
 
 
-def test_an_expiry_asks_the_forge_first(old, cache, work, team, monkeypatch):
+def test_cached_repository_expires_only_if_the_forge_still_has_it(
+    old, cache, work, team, monkeypatch
+):
     monkeypatch.setattr("quorepo.rpc.features.mirrors.service._EXPIRE_S_MIN", 0)
     monkeypatch.setattr(runner, "_TEND_S", 0.05)
     monkeypatch.setattr(runner, "_SPREAD_S_MAX", 0)
@@ -495,7 +505,7 @@ def test_an_expiry_asks_the_forge_first(old, cache, work, team, monkeypatch):
     eventually(lambda: not old.client.repositories.exists(old.path))
 
 
-def test_a_folder_is_widened_and_becomes_a_full_mirror_in_place(api, cache, old, team, work):
+def test_cache_can_be_widened_and_converted_to_a_full_mirror_in_place(api, cache, old, team, work):
     cache(repositories=("other",))
     assert "--only" in refusal(work, old.here)
     old.client.mirrors.resume(f"{team}/", repositories="*")

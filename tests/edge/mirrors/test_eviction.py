@@ -121,7 +121,7 @@ def once_after(monkeypatch, part, name, action):
     [(0, "bcde"), (100, "acde"), (101, "ade"), (301, "abcde")],
     ids=["a place", "exactly one", "more than one", "more than all others"],
 )
-def test_the_oldest_copies_that_help_are_evicted_and_no_more(cache, size_bytes, left):
+def test_oldest_copies_are_evicted_only_until_enough_space_is_free(cache, size_bytes, left):
     cache.follow()
     for name, size in zip("eabcd", (100, 0, 100, 100, 100), strict=True):
         cache.add(name, size)
@@ -129,7 +129,7 @@ def test_the_oldest_copies_that_help_are_evicted_and_no_more(cache, size_bytes, 
     assert (cache.stored(), cache.forge.seen) == (left, [])
 
 
-def test_with_a_stored_credential_only_an_empty_copy_goes_without_the_forge(cache):
+def test_with_a_stored_credential_only_empty_copies_are_evicted_without_a_forge_check(cache):
     cache.follow(forge_decides=False)
     for name, size in ("a", 0), ("b", 100), ("c", 0):
         cache.add(name, size)
@@ -141,7 +141,7 @@ def test_with_a_stored_credential_only_an_empty_copy_goes_without_the_forge(cach
     assert cache.forge.seen
 
 
-def test_a_last_copy_stays_even_without_a_new_lease(cache, monkeypatch):
+def test_copy_that_no_longer_exists_upstream_is_not_evicted(cache, monkeypatch):
     cache.follow(forge_decides=False)
     for name in "ab":
         cache.add(name, 100)
@@ -161,7 +161,7 @@ def test_a_forge_that_has_just_refused_is_not_asked_again(cache, monkeypatch):
 
 
 @pytest.mark.parametrize(("kept", "left"), [((), "bc"), (None, "ac")])
-def test_a_copy_whose_refs_may_be_its_own_is_passed_over(cache, kept, left):
+def test_copy_that_may_have_local_refs_is_not_evicted(cache, kept, left):
     cache.follow()
     for name in "abc":
         cache.add(name, kept=kept)
@@ -170,7 +170,7 @@ def test_a_copy_whose_refs_may_be_its_own_is_passed_over(cache, kept, left):
     assert cache.stored() == left
 
 
-def test_a_rule_that_binds_the_caches_owner_keeps_its_copies(api, client, endpoint, cache, team):
+def test_no_delete_rule_on_the_cache_owner_prevents_eviction(api, client, endpoint, cache, team):
     with quorepo.Client(endpoint, token=add_user(api, "admin", cache.folder).token) as owner:
         cache.follow(owner, forge_decides=False)
     for name in "ab":
@@ -181,7 +181,9 @@ def test_a_rule_that_binds_the_caches_owner_keeps_its_copies(api, client, endpoi
 
 
 @pytest.mark.parametrize(("after_ms", "left"), [(0, "ab"), (2 * MINUTE_MS, "b"), (None, "b")])
-def test_a_webhook_keeps_only_a_copy_that_its_waiting_events_may_need(cache, after_ms, left):
+def test_webhook_prevents_eviction_only_if_its_pending_events_may_need_the_copy(
+    cache, after_ms, left
+):
     cache.follow()
     since_ms = 0 if after_ms is None else cache.now_ms + after_ms
     state = WebhookState(is_routine=True, waiting_since_ms=since_ms).SerializeToString()
@@ -193,7 +195,7 @@ def test_a_webhook_keeps_only_a_copy_that_its_waiting_events_may_need(cache, aft
     assert cache.stored() == left
 
 
-def test_reads_cost_one_entry_in_half_a_minute(cache):
+def test_reads_write_at_most_one_log_entry_per_30_seconds(cache):
     cache.follow()
     cache.add("a")
     entries = []
@@ -203,7 +205,7 @@ def test_reads_cost_one_entry_in_half_a_minute(cache):
     assert entries == [1, 0, 0, 1]
 
 
-def test_a_read_writes_nothing_without_eviction_or_without_a_majority(cache, monkeypatch):
+def test_read_writes_no_log_entry_if_eviction_is_off_or_there_is_no_quorum(cache, monkeypatch):
     cache.follow(evict=False)
     cache.add("a")
     assert cache.read("a") == 0
@@ -216,7 +218,7 @@ def test_a_read_writes_nothing_without_eviction_or_without_a_majority(cache, mon
     propose.assert_not_called()
 
 
-def test_a_marked_copy_gets_no_new_lease(cache):
+def test_copy_marked_for_eviction_gets_no_new_lease(cache):
     cache.follow()
     cache.add("a", is_evicted=True)
     marked = cache.mirror("a")
@@ -224,7 +226,7 @@ def test_a_marked_copy_gets_no_new_lease(cache):
     assert cache.mirror("a").state == marked.state
 
 
-def test_a_marked_copy_stays_if_eviction_was_turned_off(cache):
+def test_copy_marked_for_eviction_stays_if_eviction_was_turned_off(cache):
     cache.follow()
     cache.add("a", is_evicted=True)
     cache.client.mirrors.remove(cache.folder)
@@ -243,7 +245,7 @@ def test_another_node_may_finish_an_eviction_first(cache, monkeypatch):
 
 
 @pytest.mark.parametrize("has_successor", [False, True])
-def test_a_late_reader_of_a_marked_copy_neither_fails_nor_evicts_the_next(
+def test_reader_racing_an_eviction_neither_fails_nor_evicts_the_replacement_copy(
     cache, monkeypatch, has_successor
 ):
     def evicted_elsewhere():
@@ -260,7 +262,9 @@ def test_a_late_reader_of_a_marked_copy_neither_fails_nor_evicts_the_next(
 
 
 @pytest.mark.parametrize("hold", ["none", "recent read", "pause", "requested run"])
-def test_a_copy_expires_unless_something_holds_it(cache, monkeypatch, hold):
+def test_copy_expires_unless_recently_read_due_to_sync_or_deletion_is_paused(
+    cache, monkeypatch, hold
+):
     cache.follow(forge_decides=False, expire_s=DAY_S)
     cache.add("a")
     mirror = cache.mirror("a")

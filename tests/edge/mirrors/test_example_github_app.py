@@ -120,7 +120,7 @@ def pull_mirror(api, old, github, admin):
     return lambda: api.under_test.do(stored())
 
 
-def test_a_pull_mirror_gets_read_only_tokens_and_keeps_its_runs(
+def test_pull_mirror_gets_read_only_tokens_without_restarting_its_downloads(
     old, github, pull_mirror, refresh, capsys
 ):
     assert old.status().is_failing
@@ -145,7 +145,7 @@ def test_a_folder_gets_a_token_for_all_repositories(api, old, github, admin, ref
 
 
 @pytest.mark.parametrize("is_during_the_run", [False, True])
-def test_a_restored_push_mirror_keeps_waiting_and_rewinds_nothing(
+def test_token_refresh_does_not_resume_a_push_mirror_suspended_by_a_restore(
     api, old, github, admin, refresh, monkeypatch, is_during_the_run
 ):
     old.git("config", "http.receivepack", "true")
@@ -178,7 +178,7 @@ def test_a_restored_push_mirror_keeps_waiting_and_rewinds_nothing(
     assert refs_in(old.bare)[MAIN] == old.first  # what the script has prevented
 
 
-def test_a_mistake_gets_no_token_and_changes_nothing(
+def test_misconfiguration_gets_no_token_and_changes_nothing(
     old, github, pull_mirror, refresh, monkeypatch, tmp_path
 ):
     digest = pull_mirror().digest
@@ -199,7 +199,7 @@ def test_a_mistake_gets_no_token_and_changes_nothing(
     assert pull_mirror().digest == digest
 
 
-def test_the_api_is_that_of_the_mirrors_server_and_needs_tls():
+def test_api_url_is_derived_from_the_mirror_url_and_requires_https():
     api_url = runpy.run_path(SCRIPT)["api_url"]  # does no I/O
     assert api_url("https://github.com/acme/") == "https://api.github.com"
     assert api_url("https://github.com.invalid/acme/") == "https://github.com.invalid/api/v3"

@@ -80,7 +80,7 @@ def fail(old, status=503, **headers):
     old.served.instead = lambda handler: answer(handler, status, b"", **headers) or True
 
 
-def test_the_steps_of_the_page_work(api, old, endpoint, tmp_path):
+def test_commands_in_the_in_front_of_a_forge_guide_work(api, old, endpoint, tmp_path):
     """Runs docs/in-front-of-a-forge.md."""
     bare_clone(old.bare, old.served.root / "acme/app.git")
     old.served.authorization = "Bearer secret"
@@ -93,7 +93,7 @@ def test_the_steps_of_the_page_work(api, old, endpoint, tmp_path):
 
 
 @pytest.mark.parametrize(("old", "version"), [("sha1", 0), ("sha256", 2)], indirect=["old"])
-def test_each_listing_is_as_new_as_the_source(api, old, follow, team, version):
+def test_each_ref_listing_matches_the_current_source(api, old, follow, team, version):
     follow(refs=["refs/heads/*", "refs/tags/*", "refs/pull/*", "refs/merge-requests/*"])
     url = api.under_test.url(old.path, (reader := add_user(api, "read", f"{team}/")).token)
     advance(old)
@@ -110,7 +110,7 @@ def test_each_listing_is_as_new_as_the_source(api, old, follow, team, version):
     }
 
 
-def test_within_the_age_only_what_is_missing_asks_the_source(api, old, follow, work):
+def test_within_max_age_the_source_is_contacted_only_for_missing_objects(api, old, follow, work):
     follow(max_age_s=3600)
     refs_of(old.here)
     commit = advance(old)
@@ -137,7 +137,7 @@ def test_within_the_age_only_what_is_missing_asks_the_source(api, old, follow, w
     assert "may be behind" in work.git("fetch", old.here, advance(old), check=False).stderr
 
 
-def test_readers_who_arrive_during_a_run_share_the_next_one(api, old, follow, monkeypatch):
+def test_readers_arriving_during_a_sync_share_the_next_sync(api, old, follow, monkeypatch):
     follow(max_age_s=0)
     refs_of(old.here)
     edge, runs, proceed = api.under_test.edge, [], asyncio.Event()
@@ -167,7 +167,7 @@ def test_readers_who_arrive_during_a_run_share_the_next_one(api, old, follow, mo
     assert [outcome.changed for outcome in runs] == [0, 1]
 
 
-def test_outsiders_and_other_paths_never_reach_the_source(api, old, follow, team):
+def test_unauthorized_users_and_unmatched_paths_never_reach_the_source(api, old, follow, team):
     follow(repositories=("sha*", "acme/*"))
     assert listing(api, old.path, "").status == 401
     assert listing(api, old.path, add_user(api).token).status == 404
@@ -187,7 +187,7 @@ def test_missing_repositories_cost_few_requests_and_no_state(api, old, follow, t
     assert listing(api, old.path, add_user(api, "read", f"{team}/").token).status == 200
 
 
-def test_readers_cannot_exceed_the_rate_of_runs(api, old, follow, monkeypatch):
+def test_readers_cannot_trigger_syncs_faster_than_the_rate_limit(api, old, follow, monkeypatch):
     follow(wait_s=0.3)
     refs_of(old.here)
     monkeypatch.setattr(runner, "_READ_PAUSE_S", 3600)
@@ -198,7 +198,7 @@ def test_readers_cannot_exceed_the_rate_of_runs(api, old, follow, monkeypatch):
     assert old.served.seen == []
 
 
-def test_readers_do_not_end_the_pause_that_the_source_asks_for(api, old, follow):
+def test_readers_do_not_override_the_sources_retry_after(api, old, follow):
     follow(wait_s=0.3)
     refs_of(old.here)
     fail(old, 429, Retry_After="600")
@@ -208,7 +208,7 @@ def test_readers_do_not_end_the_pause_that_the_source_asks_for(api, old, follow)
     assert old.served.seen == []
 
 
-def test_a_push_between_the_repository_and_its_mirror_is_kept(api, old, follow, monkeypatch):
+def test_push_between_creating_the_repository_and_its_mirror_is_kept(api, old, follow, monkeypatch):
     follow()
     changes = api.under_test.edge.access.access_changes
     propose = changes.propose
@@ -250,7 +250,7 @@ def test_without_the_source_readers_get_a_warning_or_a_refusal(old, follow, team
 
 
 @pytest.mark.parametrize("kind", [(), ("--on-demand",)], ids=["folder", "cache"])
-def test_a_new_folder_refuses_in_an_outage_and_says_how_to_serve(
+def test_new_folder_refuses_reads_in_an_outage_and_says_how_to_serve_stale_refs(
     old, follow, team, endpoint, tmp_path, kind
 ):
     run = functools.partial(cli_runner(tmp_path, endpoint), QUOREPO_TOKEN=TOKEN)
@@ -269,7 +269,9 @@ def test_a_new_folder_refuses_in_an_outage_and_says_how_to_serve(
 
 
 @pytest.mark.parametrize("on_demand", [False, True], ids=["folder", "cache"])
-def test_a_removed_folder_serves_no_old_refs(api, old, follow, team, endpoint, tmp_path, on_demand):
+def test_removed_folder_mirror_serves_no_stale_refs(
+    api, old, follow, team, endpoint, tmp_path, on_demand
+):
     follow(refuse_stale=True, on_demand=on_demand)
     git("clone", "--quiet", old.here, str(tmp_path / "clone"))
     old.client.mirrors.remove(f"{team}/")
@@ -285,7 +287,7 @@ def test_a_removed_folder_serves_no_old_refs(api, old, follow, team, endpoint, t
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_http_sends_keepalives_during_the_first_run(old, follow, tmp_path, monkeypatch, fails):
+def test_http_sends_keepalives_during_the_first_sync(old, follow, tmp_path, monkeypatch, fails):
     monkeypatch.setattr(fetch, "Keepalive", functools.partial(fetch.Keepalive, interval_s=0.05))
     proceed, trace = threading.Event(), tmp_path / "trace"
     trace.touch()
@@ -321,7 +323,7 @@ def test_readers_get_a_warning_after_the_folder_was_removed(old, follow, team, t
     assert "may be behind" not in git("clone", old.here, str(tmp_path / "c")).stderr
 
 
-def test_a_mirror_that_was_never_filled_gives_no_empty_clone(old, follow, team):
+def test_clone_of_a_never_synced_mirror_fails_instead_of_being_empty(old, follow, team):
     follow()
     old.served.instead = lambda handler: paths(old.client, team) and (answer(handler, 503) or True)
     assert "(503)" in refusal(old.here)
@@ -329,7 +331,7 @@ def test_a_mirror_that_was_never_filled_gives_no_empty_clone(old, follow, team):
     assert f"never got a copy of {old.url}" in refusal(old.here)
 
 
-def test_a_dropped_connection_is_named_in_plain_words(old, follow):
+def test_dropped_source_connection_gives_a_readable_error(old, follow):
     def drop(handler):
         handler.close_connection = True
         return True
@@ -371,7 +373,9 @@ def test_mirrors_have_the_owner_and_the_credential_of_the_folder(api, old, follo
     assert "does not follow it" in old.client.mirrors.sync(moved)[0].status.waits
 
 
-def test_a_followed_path_gets_a_new_mirror_after_a_rename(api, old, follow, team):
+def test_renaming_a_mirrored_repository_away_creates_a_new_mirror_at_its_old_path(
+    api, old, follow, team
+):
     follow()
     refs_of(old.here)
     old.client.repositories.rename(old.path, f"{team}-kept")
@@ -435,7 +439,7 @@ def test_the_next_run_finishes_an_interrupted_deletion(api, old):
     eventually(lambda: not list(old.client.mirrors.list()))
 
 
-def test_an_unread_mirror_expires_unless_it_has_a_grant(api, old, follow, team, monkeypatch):
+def test_idle_mirror_expires_unless_it_has_a_grant(api, old, follow, team, monkeypatch):
     monkeypatch.setattr("quorepo.rpc.features.mirrors.service._EXPIRE_S_MIN", 0)
     follow()
     refs_of(old.here)
@@ -474,7 +478,9 @@ def test_an_unread_mirror_expires_unless_it_has_a_grant(api, old, follow, team, 
         (("x/", "--pull", "--expire=1s"), "between an hour"),
     ],
 )
-def test_wrong_options_are_named(old, endpoint, tmp_path, arguments, words):
+def test_invalid_mirror_add_options_are_named_in_the_error(
+    old, endpoint, tmp_path, arguments, words
+):
     done = cli_runner(tmp_path, endpoint)("mirror", "add", *arguments, old.url, QUOREPO_TOKEN=TOKEN)
     assert done.exit_code
     assert words in done.stderr
@@ -500,7 +506,9 @@ def test_ssh_shows_progress_and_warnings(api, old, follow, team, tmp_path, monke
     assert "does not follow it" in over_ssh("ls-remote", url).stderr
 
 
-def test_a_refused_expiry_is_no_failure(api, old, follow, team, endpoint, monkeypatch):
+def test_expiry_blocked_by_a_rule_does_not_fail_the_sync(
+    api, old, follow, team, endpoint, monkeypatch
+):
     with quorepo.Client(endpoint, token=add_user(api, "admin", f"{team}/").token) as client:
         follow(client)
     refs_of(old.here)
@@ -529,7 +537,9 @@ def hold_downloads(monkeypatch, held_count=1):
     return downloads, proceed
 
 
-def test_first_downloads_leave_space_for_updates(api, old, follow, team, monkeypatch):
+def test_initial_downloads_do_not_block_updates_of_existing_mirrors(
+    api, old, follow, team, monkeypatch
+):
     monkeypatch.setattr(runner, "_RUNS_OF_A_SERVER_MAX", 1)
     follow()
     refs_of(old.here)
@@ -559,7 +569,7 @@ def test_a_new_credential_restarts_no_download(old, follow, team, monkeypatch, i
     assert (old.synced(), refs_of(old.here)[MAIN], len(downloads)) == ({}, old.first, 1)
 
 
-def test_urls_of_azure_devops_get_no_suffix(api, old, follow, team):
+def test_azure_devops_urls_get_no_dot_git_suffix(api, old, follow, team):
     bare_clone(old.bare, old.served.root / "shop/_git/app")
     follow()
     assert refs_of(api.under_test.url(f"{team}/shop/_git/app"))[MAIN] == old.first
@@ -567,7 +577,9 @@ def test_urls_of_azure_devops_get_no_suffix(api, old, follow, team):
 
 
 @pytest.mark.parametrize("first", ["sha1", "new"])
-def test_a_pause_holds_for_all_that_use_the_credential(api, old, follow, team, first):
+def test_retry_after_applies_to_all_repositories_that_share_the_credential(
+    api, old, follow, team, first
+):
     follow(refuse_stale=True, wait_s=300)
     refs_of(old.here)
     old.synced()
@@ -598,7 +610,9 @@ def spoil(old, *branches):
         old.git("update-ref", f"refs/heads/{name}", made.stdout.strip())
 
 
-def test_a_refused_ref_holds_up_no_other_and_comes_once(old, follow, work, monkeypatch):
+def test_refused_ref_blocks_no_other_ref_and_is_downloaded_only_once(
+    old, follow, work, monkeypatch
+):
     follow()
     spoil(old, "odd")
     good = advance(old, "refs/heads/other")
@@ -613,7 +627,7 @@ def test_a_refused_ref_holds_up_no_other_and_comes_once(old, follow, work, monke
     assert old.synced() == {}
 
 
-def test_a_search_that_costs_too_much_goes_on_in_later_runs(old, follow, monkeypatch):
+def test_expensive_search_for_the_refused_refs_continues_in_later_syncs(old, follow, monkeypatch):
     monkeypatch.setattr(refusals, "_CHEAP_FAILURES", 2)
     monkeypatch.setattr(refusals, "_FIRST_RETRY_S", 0)
     follow()
@@ -654,7 +668,7 @@ def test_a_clone_without_the_default_branch_fails(old, follow, tmp_path, refuse_
     git("clone", "--single-branch", "--branch=topic", old.here, str(tmp_path / "b"))
 
 
-def test_forced_pushes_are_followed_after_a_broken_first_run(old, follow, monkeypatch):
+def test_force_pushes_are_mirrored_after_a_failed_first_sync(old, follow, monkeypatch):
     follow()
     with monkeypatch.context() as patch:
         patch.setattr(pulling._Pull, "_follow_head", None)  # comes after the refs are set
@@ -665,7 +679,7 @@ def test_forced_pushes_are_followed_after_a_broken_first_run(old, follow, monkey
 
 
 @pytest.mark.parametrize("refuse_stale", [False, True])
-def test_a_skipped_branch_head_does_not_hide_the_default_branch(old, follow, refuse_stale):
+def test_skipped_branch_named_head_does_not_hide_the_default_branch(old, follow, refuse_stale):
     old.push("main:refs/heads/HEAD")
     follow(refuse_stale=refuse_stale)
     assert "refs/heads/HEAD" not in refs_of(old.here)

@@ -120,7 +120,7 @@ def forge(api, old, team, monkeypatch):
     return made
 
 
-def test_the_list_of_who_has_access_agrees_with_the_guard(forge, api, client, team):
+def test_access_listing_matches_the_enforced_permissions(forge, api, client, team):
     assert b"PACK" in forge.fetch().body
     chance, edge, plain = random.Random(1), forge.node.edge, f"{team}/a/plain"
     create(api, plain)
@@ -173,7 +173,7 @@ def later(monkeypatch, seconds):
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_only_those_clone_whom_the_forge_admits(forge, old, tmp_path, version):
+def test_only_credentials_that_the_forge_accepts_can_clone(forge, old, tmp_path, version):
     git("-c", f"protocol.version={version}", "clone", forge.url(), str(tmp_path / "job"))
     assert refs_of(forge.url(OTHER)) == refs_of(str(old.bare))
     assert [forge.fetch(token).status for token in ("wrong", "")] == [401, 401]
@@ -181,7 +181,7 @@ def test_only_those_clone_whom_the_forge_admits(forge, old, tmp_path, version):
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_forge_of_protocol_0_lists_once_for_each_clone(forge, old, tmp_path, version):
+def test_protocol_v0_forge_is_asked_for_refs_once_per_clone(forge, old, tmp_path, version):
     forge.hook = lambda handler: handler.headers.__delitem__("Git-Protocol")
     for count in 1, 2:
         tip, job = old.work.commit("more"), tmp_path / f"job{count}"
@@ -192,7 +192,9 @@ def test_a_forge_of_protocol_0_lists_once_for_each_clone(forge, old, tmp_path, v
 
 
 @pytest.mark.parametrize("forge_version", [0, 2])
-def test_a_reused_workspace_gets_what_the_forge_would_send(forge, old, tmp_path, forge_version):
+def test_fetch_into_an_existing_clone_matches_a_direct_fetch_from_the_forge(
+    forge, old, tmp_path, forge_version
+):
     if forge_version == 0:
         forge.hook = lambda handler: handler.headers.__delitem__("Git-Protocol")
     job, tokens, tips = WorkTree(tmp_path / "job"), map(str, itertools.count(10**9)), []
@@ -232,7 +234,7 @@ def test_a_public_repository_needs_no_credential(forge):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_git_lfs_has_the_credential_in_the_url_or_in_a_header(forge, old, tmp_path, version):
+def test_git_lfs_works_with_the_credential_in_the_url_or_in_a_header(forge, old, tmp_path, version):
     old.work.commit("large", {"a.bin": pointer(LARGE), ".gitattributes": ATTRIBUTES})
     old.push("main")
     root = f"http://{forge.node.address}/"
@@ -243,7 +245,7 @@ def test_git_lfs_has_the_credential_in_the_url_or_in_a_header(forge, old, tmp_pa
     assert [path for path, given in forge.seen if given].count("/file") == 1
 
 
-def test_the_forges_token_gets_no_other_right(api, forge, old, team):
+def test_forge_token_allows_only_git_and_lfs_downloads(api, forge, old, team):
     forge.valid.add(f"Bearer {JOB}")
     forge.fill()
     targets = REFS.replace("upload", "receive"), f"at/1.1/{REFS}", "raw/main/a"
@@ -257,7 +259,7 @@ def test_the_forges_token_gets_no_other_right(api, forge, old, team):
     assert reading(api, ordinary, IN_FILE["read"]) == "OK"
 
 
-def test_our_readers_never_see_a_sealed_repository(api, forge, client, team, endpoint):
+def test_local_readers_never_see_a_forge_authorized_repository(api, forge, client, team, endpoint):
     grant(api, "@anyone", "read", f"{team}/")
     tokens = [*IN_FILE.values(), add_user(api, "write").token, mint(api, f"{team}/")]
     tokens.append(Platform(api, team).token(repositories=[f"{team}/"]))
@@ -297,7 +299,7 @@ def test_our_readers_never_see_a_sealed_repository(api, forge, client, team, end
 
 
 @needs_openssh
-def test_ssh_tells_that_the_forge_decides(api, forge, client, tmp_path):
+def test_ssh_access_is_refused_because_the_forge_decides(api, forge, client, tmp_path):
     forge.fetch()
     url = f"ssh://git@{forge.node.edge.config.listen.ssh}/{forge.path}"
     for role in "read", "admin":
@@ -307,7 +309,9 @@ def test_ssh_tells_that_the_forge_decides(api, forge, client, tmp_path):
 
 
 @pytest.mark.parametrize("step", ["create_repository", "change_access"])
-def test_a_creation_that_stops_halfway_opens_nothing(api, forge, work, monkeypatch, step):
+def test_interrupted_mirror_creation_exposes_nothing_to_local_users(
+    api, forge, work, monkeypatch, step
+):
     propose = forge.node.core.propose
 
     async def failing(group, command, *more, **options):
@@ -324,7 +328,7 @@ def test_a_creation_that_stops_halfway_opens_nothing(api, forge, work, monkeypat
     assert b"PACK" in forge.fetch().body
 
 
-def test_the_nearest_folder_says_whether_a_mirror_is_sealed(api, forge, client, team):
+def test_nearest_folder_determines_whether_the_forge_authorizes_a_mirror(api, forge, client, team):
     forge.add("in/", forge_decides=False, on_demand=True, more={"authorization": basic(OTHER)})
     forge.path = f"{team}/in/sha1"
     assert b"PACK" in forge.fetch(IN_FILE["read"]).body
@@ -337,7 +341,7 @@ def test_the_nearest_folder_says_whether_a_mirror_is_sealed(api, forge, client, 
     assert reading(api, forge.path, IN_FILE["read"]) == "NOT_FOUND"
 
 
-def test_the_removal_of_a_mirror_says_that_it_opens_the_repository(api, forge, endpoint, tmp_path):
+def test_removing_a_mirror_warns_that_local_grants_now_apply(api, forge, endpoint, tmp_path):
     forge.fetch()
     grant(api, "@anyone", "read", f"{forge.team}/")
     run, tenant = cli_runner(tmp_path, endpoint), add_user(api, "admin", f"{forge.team}/").token
@@ -349,7 +353,7 @@ def test_the_removal_of_a_mirror_says_that_it_opens_the_repository(api, forge, e
 
 
 @pytest.mark.parametrize(("status", "told"), [(401, {401}), (404, {404}), (502, {503, 429})])
-def test_a_verdict_ends_after_a_minute(forge, monkeypatch, status, told):
+def test_cached_forge_authorization_expires_after_a_minute(forge, monkeypatch, status, told):
     monkeypatch.setattr(forge_sessions, "monotonic", itertools.repeat(time.monotonic()).__next__)
     forge.fill()
     forge.hook = lambda handler: answer(handler, status) or True
@@ -360,7 +364,9 @@ def test_a_verdict_ends_after_a_minute(forge, monkeypatch, status, told):
 
 
 @pytest.mark.parametrize("revoked", [JOB, OTHER])
-def test_a_shared_download_neither_fails_nor_admits_another_client(forge, monkeypatch, revoked):
+def test_shared_download_refuses_only_the_client_whose_token_was_revoked(
+    forge, monkeypatch, revoked
+):
     assert forge.ask(JOB).status == forge.ask(OTHER).status == 200
     forge.valid.remove(basic(revoked))
     proceed, share, sharers = threading.Event(), CacheFills.share, []
@@ -375,7 +381,7 @@ def test_a_shared_download_neither_fails_nor_admits_another_client(forge, monkey
     assert [token for token in jobs if b"PACK" not in jobs[token].result().body] == [revoked]
 
 
-def test_a_new_owner_gets_nothing_of_the_former_repository(forge, old, tmp_path):
+def test_new_owner_of_a_forge_path_gets_no_objects_of_the_former_repository(forge, old, tmp_path):
     new = WorkTree(tmp_path / "new")
     shared = old.work.commit("public", {f"file{n}": str(n) for n in range(50)})
     new.git("pull", "--no-tags", str(old.work.path), "main")
@@ -444,7 +450,7 @@ def test_the_credential_goes_only_to_the_forge(forge, old, client, team, caplog)
         assert found.stdout == b""
 
 
-def test_our_tokens_never_go_to_the_forge(api, forge, team):
+def test_quorepo_tokens_are_never_sent_to_the_forge(api, forge, team):
     revoke_token(api, revoked := add_user(api))
     for chosen in "jenkins", "a-token-that-its-user-chose":
         digest = hashlib.sha256(chosen.encode()).digest()
@@ -458,7 +464,9 @@ def test_our_tokens_never_go_to_the_forge(api, forge, team):
     assert forge.ask(header=header).status == 200
 
 
-def test_outsiders_cannot_flood_the_forge(api, forge, client, old, team, monkeypatch):
+def test_bad_credentials_are_rate_limited_before_they_reach_the_forge(
+    api, forge, client, old, team, monkeypatch
+):
     monkeypatch.setattr(refusal_budget, "_BURST", 2)
     monkeypatch.setattr(refusal_budget, "_INTERVAL_S", 3600)
     monkeypatch.setattr(forge_sessions, "_REFUSAL_S", PATIENCE_S)
@@ -473,7 +481,7 @@ def test_outsiders_cannot_flood_the_forge(api, forge, client, old, team, monkeyp
     assert forge.ask(OTHER).status == 200  # a new token, for a repository without refusals
 
 
-def test_bad_tokens_for_the_same_repository_only_delay_a_job(forge, monkeypatch):
+def test_bad_tokens_for_a_repository_delay_a_valid_token_but_do_not_block_it(forge, monkeypatch):
     monkeypatch.setattr(refusal_budget, "_BURST", 1)
     monkeypatch.setattr(refusal_budget, "_INTERVAL_S", 0.1)
     assert forge.ask().status == 200
@@ -482,14 +490,16 @@ def test_bad_tokens_for_the_same_repository_only_delay_a_job(forge, monkeypatch)
     assert time.monotonic() - began >= 0.3
 
 
-def test_one_token_gets_only_a_part_of_the_budget(forge, team, monkeypatch):
+def test_one_token_cannot_exhaust_the_shared_budget_of_failed_logins(forge, team, monkeypatch):
     monkeypatch.setattr(refusal_budget, "_OF_ONE_CREDENTIAL_MAX", 2)
     assert [forge.ask(path=f"{team}/s{n}").status for n in range(3)] == [404, 404, 503]
     assert forge.ask(OTHER).status == forge.ask(JOB).status == 200
 
 
 @pytest.mark.parametrize("is_public", [False, True])
-def test_a_limit_on_anonymous_requests_delays_no_token(forge, old, client, team, is_public):
+def test_forge_rate_limit_on_anonymous_requests_does_not_delay_authenticated_ones(
+    forge, old, client, team, is_public
+):
     client.mirrors.resume(f"{team}/", wait_s=3600)
     if is_public:
         forge.valid.add("")
@@ -524,7 +534,7 @@ def test_only_a_rejected_token_gets_a_401(api, forge, client, team):
     assert "no cache follows" in refusal("sha1")
 
 
-def test_a_401_of_another_host_erases_no_token(forge, old):
+def test_401_from_a_redirect_target_becomes_403_so_git_keeps_its_token(forge, old):
     with backend(old.served.root) as elsewhere:
         elsewhere.instead = lambda h: answer(h, 401) or True
         forge.hook = lambda h: answer(h, 302, b"", Location=elsewhere.url(h.path[1:])) or True
@@ -532,7 +542,9 @@ def test_a_401_of_another_host_erases_no_token(forge, old):
         assert (got.status, b"redirects to" in got.body, forge.ask("").status) == (403, True, 401)
 
 
-def test_a_login_page_erases_no_token_but_counts_as_a_refusal(forge, client, team, monkeypatch):
+def test_forge_login_page_gives_503_instead_of_401_but_counts_as_a_failed_login(
+    forge, client, team, monkeypatch
+):
     monkeypatch.setattr(refusal_budget, "_BURST", 1)
     monkeypatch.setattr(refusal_budget, "_INTERVAL_S", 3600)
     forge.hook = lambda h: answer(h, 200, b"<html>", Content_Type="text/html") or True
@@ -541,7 +553,7 @@ def test_a_login_page_erases_no_token_but_counts_as_a_refusal(forge, client, tea
     assert b"too many logins" in forge.ask(OTHER).body
 
 
-def test_options_change_in_place(forge, client, team, endpoint, tmp_path):
+def test_folder_options_can_be_changed_in_place(forge, client, team, endpoint, tmp_path):
     run, folder = cli_runner(tmp_path, endpoint), f"{team}/"
     assert "refs/tags/v1" in refs_of(forge.url())
     done = run("mirror", "resume", folder, "--only", "a*", "--ref", "main", "--evict")
@@ -563,7 +575,7 @@ def test_options_change_in_place(forge, client, team, endpoint, tmp_path):
     assert b"PACK" in forge.fetch().body
 
 
-def test_a_link_confirms_its_file_to_other_nodes_but_is_no_credential(forge, monkeypatch):
+def test_lfs_link_works_on_other_nodes_but_still_needs_the_credential(forge, monkeypatch):
     link = forge.lfs().link("download", LARGE)["href"].partition(".git/")[2]
     forge.node.edge.mirrors.caches.sessions._sessions.clear()  # as at another node
     forge.has_file = False
@@ -599,7 +611,7 @@ def test_only_one_node_downloads_an_lfs_file(forge, monkeypatch):
     )
 
 
-def test_outsiders_cannot_fill_the_disks(forge, old, client, team):
+def test_path_case_variants_and_quotas_cannot_be_abused_to_fill_the_disk(forge, old, client, team):
     names = "Sha1", "SHa1", "SHA1", "sHA1"
     forge.hook = lambda handler: setattr(handler, "path", handler.path.lower())
     served = [forge.ask(path=f"{team}/{name}").status == 200 for name in (*names, "sha1")]
@@ -633,7 +645,7 @@ def test_wrong_options_are_refused(api, forge, client, team, endpoint):
         client.mirrors.sync(forge.path)
 
 
-def test_a_user_of_the_file_logs_in_without_state(forge, monkeypatch):
+def test_user_from_the_users_file_logs_in_without_the_replicated_state(forge, monkeypatch):
     edge = forge.node.edge
 
     def no_state(*_):

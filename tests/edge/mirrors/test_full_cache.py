@@ -120,7 +120,9 @@ def a_minute_passes(api, monkeypatch):
     return clock.advance
 
 
-def test_the_least_recently_read_goes_unless_it_is_read_or_has_a_rule(cache, a_minute_passes):
+def test_least_recently_read_copy_is_evicted_unless_in_use_or_protected_by_a_rule(
+    cache, a_minute_passes
+):
     cache.add(evict=True, max_repositories=3)
     assert all(map(cache.fetch, "abcd"))
     assert cache.stored() == "abc"
@@ -134,7 +136,9 @@ def test_the_least_recently_read_goes_unless_it_is_read_or_has_a_rule(cache, a_m
     assert cache.stored() == "bcd"
 
 
-def test_nothing_is_evicted_or_downloaded_again_for_what_cannot_fit(cache, a_minute_passes):
+def test_repository_too_large_for_the_quota_causes_no_eviction_or_repeated_download(
+    cache, a_minute_passes
+):
     cache.add(evict=True, max_total_bytes=5000)
     assert cache.fetch("a")
     a_minute_passes()
@@ -146,7 +150,9 @@ def test_nothing_is_evicted_or_downloaded_again_for_what_cannot_fit(cache, a_min
     assert cache.stored() == "asha1"
 
 
-def test_a_stored_credential_keeps_a_last_copy_and_passes_nothing(cache, old, a_minute_passes):
+def test_full_cache_with_a_stored_credential_proxies_nothing_and_keeps_sole_copies(
+    cache, old, a_minute_passes
+):
     cache.add(evict=True, decides=False, max_repositories=2)
     assert list(map(cache.fetch, "abc")) == [True, True, False]
     assert "fetches fail" in cache.warning()
@@ -166,7 +172,7 @@ def test_a_copy_stays_if_the_forge_has_only_an_empty_repository(cache, old, a_mi
     assert cache.stored() == "a"
 
 
-def test_a_cache_evicts_nothing_of_another_below_it(cache, old, team, a_minute_passes):
+def test_cache_does_not_evict_repositories_of_a_nested_cache(cache, old, team, a_minute_passes):
     cache.add(evict=True, max_repositories=1)
     inner = Cache(cache.node, old, f"{team}/inner")
     inner.add(evict=True, max_repositories=1)
@@ -198,7 +204,7 @@ def test_a_read_during_an_eviction_keeps_its_repository(cache, a_minute_passes, 
     assert cache.stored() == "a"
 
 
-def test_a_rule_set_just_before_the_mark_keeps_its_repository(cache, a_minute_passes, monkeypatch):
+def test_rule_set_just_before_an_eviction_keeps_its_repository(cache, a_minute_passes, monkeypatch):
     evict = eviction.Eviction._evict
 
     async def after_a_rule(*arguments):
@@ -213,7 +219,7 @@ def test_a_rule_set_just_before_the_mark_keeps_its_repository(cache, a_minute_pa
     assert cache.stored() == "a"
 
 
-def test_own_refs_and_a_requested_run_keep_a_repository(cache):
+def test_local_refs_or_a_requested_sync_prevent_eviction(cache):
     cache.add(evict=True, max_repositories=1)
     assert cache.fetch("a")
     evictor = cache.node.edge.mirrors.cache_space.eviction
@@ -229,7 +235,7 @@ def test_own_refs_and_a_requested_run_keep_a_repository(cache):
         assert not cache.node.do(may_evict(**changes)), changes
 
 
-def test_a_job_cannot_read_a_repository_that_took_the_place_of_its_copy(cache, monkeypatch):
+def test_reader_cannot_read_a_repository_that_replaced_the_cached_copy(cache, monkeypatch):
     create = cache_space.CacheSpace.create
 
     async def then_replaced(*arguments):
@@ -246,7 +252,7 @@ def test_a_job_cannot_read_a_repository_that_took_the_place_of_its_copy(cache, m
     assert b"was changed meanwhile" in cache.post("a", "git-upload-pack", b"0000", kind)
 
 
-def test_a_waiting_mirror_gets_no_right_of_its_owner(cache, monkeypatch):
+def test_suspended_mirror_cannot_act_as_its_owner(cache, monkeypatch):
     cache.add(max_repositories=1)
     assert cache.fetch("a")
     edge = cache.node.edge
@@ -264,7 +270,7 @@ def test_a_waiting_mirror_gets_no_right_of_its_owner(cache, monkeypatch):
         cache.node.do(owner())
 
 
-def test_nothing_is_passed_around_a_callback(cache, old):
+def test_full_cache_does_not_proxy_to_the_forge_if_a_callback_is_set(cache, old):
     cache.add(max_repositories=1)
     assert all(map(cache.fetch, "ab"))
     cache.client.callbacks.set(cache.folder, old.served.url("hook"), secret=SECRET)
@@ -287,7 +293,7 @@ def test_after_a_clock_jump_eviction_waits_for_one_lease(cache, a_minute_passes,
     assert cache.stored() == "b"
 
 
-def test_a_waiting_webhook_event_keeps_its_repository(cache, old, a_minute_passes):
+def test_pending_webhook_event_prevents_eviction(cache, old, a_minute_passes):
     cache.add(evict=True, max_repositories=1)
     cache.client.webhooks.add(cache.folder, old.served.url("refuses"), secret=SECRET)
     with cache.node.running(cache.node.edge.webhooks.dispatch.job()):
@@ -329,7 +335,7 @@ def test_the_next_reader_finishes_an_interrupted_eviction(cache, a_minute_passes
 
 @pytest.mark.parametrize("how", ["cancel", pytest.param("crash", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("decides", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_no_step_of_an_eviction_or_creation_blocks_a_path(cache, a_minute_passes, decides, how):
+def test_interrupted_eviction_or_creation_never_blocks_a_path(cache, a_minute_passes, decides, how):
     cache.add(evict=True, decides=decides, max_repositories=1)
     assert cache.fetch("a")
     for interruption in at_every_step(cache.node, how):
@@ -367,7 +373,7 @@ def test_without_eviction_a_full_cache_serves_and_warns(cache, old, a_minute_pas
         eventually(lambda: not cache.warning())
 
 
-def test_a_passed_fetch_is_retried_after_a_fault(cache, old):
+def test_proxied_fetch_is_retried_after_a_forge_error(cache, old):
     cache.add(max_total_bytes=1)
     assert cache.fetch("a")
     faults, serve = [500], old.served.instead
@@ -377,14 +383,14 @@ def test_a_passed_fetch_is_retried_after_a_fault(cache, old):
     assert (cache.fetch("a"), faults) == (True, [])
 
 
-def test_chosen_refs_are_not_passed_and_inherited_rules_are_named(cache):
+def test_cache_with_ref_patterns_does_not_proxy_and_warns_of_inherited_rules(cache):
     warning, narrowed = cache.add(refs=["main"], max_total_bytes=1, no_force=True).warnings
     assert "--no-force" in warning
     assert "matches main will look empty" in narrowed
     assert not cache.fetch("a")
 
 
-def test_a_passed_fetch_leaves_neither_a_pack_nor_an_earlier_refusal(cache):
+def test_proxied_fetch_leaves_no_pack_and_clears_an_earlier_refusal(cache):
     def refused():
         return [
             mirror.status.left_alone_count for mirror in cache.client.mirrors.list(cache.folder)
@@ -410,7 +416,9 @@ def test_a_passed_fetch_leaves_neither_a_pack_nor_an_earlier_refusal(cache):
         pytest.param(0, False, "max_total_bytes", marks=pytest.mark.slow),
     ],
 )
-def test_a_passed_fetch_gives_what_the_forge_would(cache, old, tmp_path, version, speaks_v2, quota):
+def test_proxied_fetch_matches_a_direct_fetch_from_the_forge(
+    cache, old, tmp_path, version, speaks_v2, quota
+):
     cache.speaks_v2 = speaks_v2
     cache.add(**{quota: 1})
     assert cache.fetch("a")

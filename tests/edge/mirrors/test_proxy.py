@@ -105,7 +105,9 @@ def post(api, far):
     api.under_test.do(sender.post(far.url("hook"), {"Signature": "signed"}, b"{}", PATIENCE_S))
 
 
-def test_each_kind_of_call_passes_the_proxy(api, edge, client, far, proxy, work, path):
+def test_every_kind_of_outgoing_request_goes_through_the_proxy(
+    api, edge, client, far, proxy, work, path
+):
     def connections():
         asked, proxy.asked = proxy.asked, []
         assert {host for host, _ in asked} == {"localhost"}
@@ -153,7 +155,9 @@ def test_the_proxy_gets_only_an_address_that_was_checked(api, edge, far, proxy, 
 @pytest.mark.parametrize(
     ("far", "is_direct"), [("http", True), ("https", True), ("https", False)], indirect=["far"]
 )
-def test_a_silent_address_is_passed_over(api, edge, far, proxy, monkeypatch, is_direct, sender):
+def test_unresponsive_address_is_skipped_for_the_next_one(
+    api, edge, far, proxy, monkeypatch, is_direct, sender
+):
     """Both the server's name and the proxy's have a silent first address."""
     resolve = socket.getaddrinfo
     checked = []
@@ -194,7 +198,7 @@ def test_a_refusal_names_the_proxy_but_no_password(api, edge, far, proxy, path, 
 
 
 @pytest.mark.parametrize("far", ["http"], indirect=True)
-def test_hosts_of_no_proxy_are_asked_directly(api, far, proxy, path, monkeypatch):
+def test_hosts_in_no_proxy_bypass_the_proxy(api, far, proxy, path, monkeypatch):
     monkeypatch.setenv("NO_PROXY", ".svc, 127.0.0.1,")
     far.address = far.address.replace("localhost", "127.0.0.1")
     post(api, far)
@@ -220,7 +224,7 @@ def test_no_proxy_takes_domains_ports_and_a_star(monkeypatch, listed, exempt):
 @pytest.mark.parametrize(
     "url", ["p:3128", "http://p", "socks5://p:1", "http://a:hush@1@p:1", "http://a:hush@p:0"]
 )
-def test_a_wrong_url_is_refused_without_its_password(url):
+def test_invalid_proxy_url_is_refused_without_showing_its_password(url):
     with pytest.raises(pydantic.ValidationError) as refused:
         NodeSection(name="n1", data_dir="/srv", proxy_url=url)
     assert "hush" not in refused.value.errors()[0]["msg"]

@@ -27,7 +27,7 @@ def is_in_step(old):
 
 
 @pytest.mark.parametrize("old", ["sha1", "sha256"], indirect=True)
-def test_it_follows_commits_deletions_and_the_default_branch(old, tmp_path):
+def test_mirror_follows_commits_deletions_and_the_default_branch(old, tmp_path):
     assert old.follow() == {}
     assert is_in_step(old)
     old.work.commit("second", {"b": "b"})
@@ -41,21 +41,21 @@ def test_it_follows_commits_deletions_and_the_default_branch(old, tmp_path):
 
 
 @pytest.mark.parametrize("old", ["sha256"], indirect=True)
-def test_an_undecided_repository_takes_the_format_of_the_source(old):
+def test_empty_repository_adopts_the_object_format_of_the_source(old):
     old.client.repositories.create(old.path)
     assert old.follow() == {}
     assert is_in_step(old)
 
 
 @pytest.mark.parametrize("old", ["sha256"], indirect=True)
-def test_an_empty_source_may_still_change_its_format(old):
+def test_empty_source_may_still_change_its_object_format(old):
     with old.undecided():
         assert old.follow() == {}
     assert old.synced() == {}
     assert is_in_step(old)
 
 
-def test_it_keeps_work_that_the_source_lacks(old):
+def test_mirror_keeps_local_commits_that_the_source_lacks(old):
     old.follow()
     old.client.mirrors.remove(old.path)
     own = old.work.commit("own")
@@ -71,7 +71,7 @@ def test_it_keeps_work_that_the_source_lacks(old):
     assert refs_of(old.here) == before
 
 
-def test_it_keeps_own_work_in_a_ref_that_vanishes_during_a_run(old):
+def test_local_commits_are_kept_if_the_source_deletes_their_ref_during_a_sync(old):
     old.follow()
     old.client.mirrors.remove(old.path)
     old.work.commit("theirs")
@@ -92,7 +92,7 @@ def test_it_keeps_own_work_in_a_ref_that_vanishes_during_a_run(old):
 
 
 @pytest.mark.parametrize("refs", [600, pytest.param(5000, marks=pytest.mark.slow)])
-def test_it_fetches_only_what_is_new(old, monkeypatch, refs):
+def test_mirror_fetches_only_new_objects(old, monkeypatch, refs):
     sizes, fetch_chosen = [], pulling.fetch_chosen
 
     async def counting(*arguments):
@@ -135,7 +135,7 @@ def test_it_fetches_only_what_is_new(old, monkeypatch, refs):
     assert 0 < pack_bytes() < 2000
 
 
-def test_a_run_under_way_changes_nothing_after_the_removal(old, client):
+def test_running_sync_changes_nothing_after_the_mirror_is_removed(old, client):
     asked, proceed = hanging(old.served)
     client.repositories.create(old.path)
     client.mirrors.add(old.path, old.url, "pull", overwrite=True)
@@ -150,7 +150,7 @@ def test_a_run_under_way_changes_nothing_after_the_removal(old, client):
     assert refs_of(old.here) == pushed
 
 
-def test_lfs_files_come_before_their_refs_unless_the_source_has_lost_them(old):
+def test_lfs_files_are_fetched_before_refs_update_unless_the_source_lost_them(old):
     kept, lost, codes = b"kept", b"lost", {"download": 500}
 
     def serve(handler):
@@ -182,7 +182,9 @@ def test_lfs_files_come_before_their_refs_unless_the_source_has_lost_them(old):
     assert len(list(old.client.lfs.files(old.path))) == 2
 
 
-def test_missing_files_outlast_a_broken_run_and_go_with_their_refs(old, monkeypatch):
+def test_missing_lfs_warning_survives_a_failed_sync_and_clears_when_the_ref_is_deleted(
+    old, monkeypatch
+):
     old.follow()
     old.work.commit("large", {"a.bin": pointer(b"elsewhere")})
     old.push("main:large")
@@ -196,7 +198,7 @@ def test_missing_files_outlast_a_broken_run_and_go_with_their_refs(old, monkeypa
     assert old.status().warning == ""
 
 
-def test_a_source_with_another_history_deletes_nothing_unless_it_may_overwrite(old):
+def test_source_with_unrelated_history_deletes_nothing_without_overwrite(old):
     old.follow()
     old.work.commit("second")
     old.push("main", ":topic", ":v1")  # no value stays, but the history does
@@ -216,7 +218,7 @@ def test_a_source_with_another_history_deletes_nothing_unless_it_may_overwrite(o
     assert is_in_step(old)
 
 
-def test_its_changes_pass_the_gate(old, client, team):
+def test_mirror_updates_obey_rules_callbacks_and_quotas(old, client, team):
     old.push("main:internal/secret")
     assert old.follow(overwrite=True) == {}
     assert not client.refs.exists(old.path, "refs/heads/internal/secret")
@@ -253,7 +255,7 @@ def test_its_changes_pass_the_gate(old, client, team):
     assert refs_of(old.here) == before
 
 
-def test_its_source_cannot_take_the_protection_from_the_default_branch(old, client, team):
+def test_source_cannot_unprotect_the_default_branch_by_moving_head(old, client, team):
     client.rules.set(f"{team}/", ":default", no_force=True)
     client.repositories.create(old.path)
     old.git("symbolic-ref", "HEAD", TOPIC)
@@ -272,7 +274,7 @@ def test_its_source_cannot_take_the_protection_from_the_default_branch(old, clie
     assert old.follow(overwrite=True) == {}
 
 
-def test_it_follows_only_signed_commits_under_that_rule(old, client, team, tmp_path):
+def test_require_signatures_rule_applies_to_mirrored_commits(old, client, team, tmp_path):
     assert old.follow(overwrite=True) == {}
     client.rules.set(old.path, "main", require_signatures=True)
     old.work.commit("second", {"b": "b"})
@@ -289,7 +291,7 @@ def test_it_follows_only_signed_commits_under_that_rule(old, client, team, tmp_p
     assert is_in_step(old)
 
 
-def test_every_door_is_shut_for_its_refs_and_open_for_others(old, client):
+def test_mirrored_refs_refuse_all_local_writes_and_other_refs_accept_them(old, client):
     path, do = old.path, client.operations
     second = old.work.commit("second", {"b": "b"})
     old.push("main")
@@ -330,7 +332,7 @@ def test_every_door_is_shut_for_its_refs_and_open_for_others(old, client):
     assert refs_of(old.here)["HEAD"] == refs_of(old.here)[MAIN] == second
 
 
-def test_refs_come_from_a_source_with_lfs_off_but_not_from_a_failing_one(old):
+def test_refs_sync_if_the_source_has_lfs_disabled_but_not_if_its_lfs_fails(old):
     def run(status, kind="application/vnd.git-lfs+json", **more):
         body = b'{"message": "LFS is off"}'
         old.served.instead = lambda it: (
@@ -352,7 +354,7 @@ def test_refs_come_from_a_source_with_lfs_off_but_not_from_a_failing_one(old):
     assert not is_in_step(old)
 
 
-def test_files_that_came_before_a_pause_stay(api, old):
+def test_lfs_files_downloaded_before_a_429_are_kept(api, old):
     def serve(handler):
         if "/lfs/" in handler.path:
             answer(handler, 200, json.dumps({"objects": objects}).encode())
@@ -379,7 +381,7 @@ def test_files_that_came_before_a_pause_stay(api, old):
     assert Lfs(api.under_test.address, old.path).download(b"early") == b"early"
 
 
-def test_the_default_branch_may_move_below_its_own_name_and_back(old):
+def test_default_branch_can_be_renamed_from_main_to_main_slash_v2_and_back(old):
     old.follow()
     for name in ("main/v2", "main"):
         old.git("branch", "--move", name)
@@ -407,7 +409,9 @@ def test_a_branch_named_after_a_commit_is_mirrored_with_a_warning(api, client, o
     assert f"warning: refs/heads/{old.first}" in done.stderr
 
 
-def test_a_twin_is_mirrored_with_a_warning(api, client, old, tmp_path, caplog):
+def test_ref_that_differs_only_in_case_is_mirrored_with_a_warning(
+    api, client, old, tmp_path, caplog
+):
     old.follow()
     client.rules.set(old.path, "main", no_force=True)
     old.push("main:refs/heads/Main")
@@ -418,7 +422,7 @@ def test_a_twin_is_mirrored_with_a_warning(api, client, old, tmp_path, caplog):
     assert "it differs from 'refs/heads/Main'" in done.stderr
 
 
-def test_it_skips_and_names_a_new_ref_that_breaks_clones(old):
+def test_new_ref_that_would_break_clones_is_skipped_and_reported(old):
     old.push("main:refs/heads/HEAD/x")
     assert list(old.follow()) == ["refs/heads/HEAD/x"]
     assert refs_of(old.here).keys() == refs_of(old.url).keys() - {"refs/heads/HEAD/x"}

@@ -62,7 +62,7 @@ def arrives(old):
     return lambda: eventually(lambda: refs_of(old.here)[MAIN] == commit, what="the commit")
 
 
-def test_the_commands_and_a_new_credential(api, old, cli, tmp_path):
+def test_cli_adds_syncs_and_removes_a_mirror_and_replaces_its_credential(api, old, cli, tmp_path):
     header, old.served.authorization = tmp_path / "header", "Bearer hush-1"
     header.write_text("Bearer hush-1\n")
     add = ("add", old.path, old.url, "--pull", "--authorization-file", str(header))
@@ -97,7 +97,7 @@ def empty_remote(old):
     return copy, old.served.url("copy.git")
 
 
-def test_no_cutover_while_lfs_files_are_missing_unless_the_admin_accepts(api, old, cli):
+def test_pull_mirror_is_incomplete_until_an_admin_accepts_its_missing_lfs_files(api, old, cli):
     old.work.commit("large", {"a.bin": pointer(b"lost")})
     old.push("main")
     old.follow()
@@ -167,7 +167,7 @@ def test_a_push_mirror_is_incomplete_until_the_remote_has_its_lfs_files(api, old
     eventually(lambda: old.path not in finding(api), what="health")
 
 
-def test_an_admin_accepts_exactly_the_files_that_a_remote_lacks(old, cli):
+def test_accepting_missing_lfs_files_does_not_cover_files_lost_later(old, cli):
     old.client.repositories.create(old.path)
     old.work.commit("large", {"a.bin": pointer(b"lost")})
     old.work.git("push", WITHOUT_FILES, old.here, "main")
@@ -195,7 +195,7 @@ def test_a_new_push_mirror_sends_the_files_of_commits_that_the_remote_has(api, o
     assert pushing.there.download(b"old") == b"old"
 
 
-def test_missing_files_outlast_a_push_mirrors_broken_run(old, pushing, monkeypatch):
+def test_missing_lfs_status_survives_a_failed_push_mirror_sync(old, pushing, monkeypatch):
     pushing.push({"plain": "a"})
     pushing.add()
     assert pushing.sync().exit_code == 0
@@ -211,7 +211,7 @@ def test_missing_files_outlast_a_push_mirrors_broken_run(old, pushing, monkeypat
     assert old.status().lacks_lfs_files
 
 
-def test_a_complete_push_mirror_searches_no_history(old, pushing, monkeypatch):
+def test_complete_push_mirror_does_not_search_history_for_lfs_pointers(old, pushing, monkeypatch):
     pushing.push({"plain": "a"})
     pushing.add()
     assert pushing.sync().exit_code == 0
@@ -226,7 +226,7 @@ def test_a_complete_push_mirror_searches_no_history(old, pushing, monkeypatch):
     assert pushing.sync().exit_code == 0
 
 
-def test_files_of_another_lfs_server_are_not_missing(api, old, pushing):
+def test_files_on_an_external_lfs_server_do_not_count_as_missing(api, old, pushing):
     elsewhere = "[lfs]\nurl = https://lfs.example/app\n"
     pushing.push({".lfsconfig": elsewhere, "a.bin": pointer(b"elsewhere")})
     old.work.git("push", old.here, "v1")  # older than that file
@@ -238,7 +238,7 @@ def test_files_of_another_lfs_server_are_not_missing(api, old, pushing):
     assert pushing.sync().exit_code == 7
 
 
-def test_a_pattern_that_matches_nothing_is_not_ok(old, cli):
+def test_ref_pattern_that_matches_nothing_makes_the_sync_incomplete(old, cli):
     old.follow(refs=["main", "main,topic"])
     old.client.mirrors.add(old.path, empty_remote(old)[1], "push", refs=["mian"])
     told = cli("sync", old.path)
@@ -259,7 +259,7 @@ def test_the_advice_for_a_diverged_ref_works(old, cli):
     assert refs_of(old.here)[MAIN] == old.work.head()
 
 
-def test_a_push_mirror_sends_each_change_unasked(old, client):
+def test_push_mirror_sends_each_change_automatically(old, client):
     copy, url = empty_remote(old)
     client.repositories.create(old.path)
     client.mirrors.add(old.path, url, "push")
@@ -333,14 +333,14 @@ def test_an_unexpected_error_is_logged_and_stalls_no_other_mirror(api, old, monk
     ]
 
 
-def test_it_runs_by_its_schedule_in_one_process(old, monkeypatch):
+def test_scheduled_syncs_reuse_one_process(old, monkeypatch):
     monkeypatch.setattr(fetching, "_REUSED_S", 3600)
     old.follow(interval_s=1)
     monkeypatch.setattr(fetching._Process, "start", None)
     arrives(old)()
 
 
-def test_a_process_that_nobody_needs_ends(api, old, monkeypatch):
+def test_idle_fetch_process_exits(api, old, monkeypatch):
     monkeypatch.setattr(fetching, "_REUSED_S", 3600)
     old.follow()
     process = api.under_test.edge.mirrors.runner._spares._idle[-1][1].process
@@ -350,7 +350,7 @@ def test_a_process_that_nobody_needs_ends(api, old, monkeypatch):
     assert old.synced() == {}
 
 
-def test_it_waits_when_its_owner_loses_the_right(api, old, endpoint, team):
+def test_mirror_is_suspended_when_its_owner_loses_admin_rights(api, old, endpoint, team):
     owner, reader = add_user(api, "admin", f"{team}/"), add_user(api, "read", "/")
     with quorepo.Client(endpoint, token=owner.token) as client:
         client.mirrors.add(old.path, old.url, "pull")
@@ -373,7 +373,9 @@ def test_it_waits_when_its_owner_loses_the_right(api, old, endpoint, team):
 
 
 @pytest.mark.parametrize(("direction", "role"), [("pull", "read"), ("push", "none")])
-def test_a_narrower_grant_holds_for_a_folders_admin(api, old, endpoint, team, direction, role):
+def test_mirror_is_suspended_if_a_narrower_grant_restricts_its_owner(
+    api, old, endpoint, team, direction, role
+):
     owner = add_user(api, "admin", f"{team}/")
     old.client.repositories.create(old.path)
     grant(api, owner.user, role, old.path)
@@ -383,7 +385,7 @@ def test_a_narrower_grant_holds_for_a_folders_admin(api, old, endpoint, team, di
     assert old.served.seen == []
 
 
-def test_a_credential_that_the_source_quotes_is_not_kept(old, client):
+def test_credential_echoed_by_the_source_is_redacted_from_the_error(old, client):
     def quote(handler):
         lines = ["# service=git-upload-pack\n", "", f"ERR bad {handler.headers['Authorization']}"]
         body = "".join(f"{len(line) + 4:04x}{line}" if line else "0000" for line in lines)
@@ -398,7 +400,7 @@ def test_a_credential_that_the_source_quotes_is_not_kept(old, client):
     assert "check the url" not in error, "the source has answered, and has said why it refuses"
 
 
-def test_it_waits_in_a_new_timeline(api, old, monkeypatch):
+def test_mirror_is_suspended_after_a_cluster_restore(api, old, monkeypatch):
     edge = api.under_test.edge
     old.follow()
     restored = edge.external.owners.timeline() + 1
@@ -415,7 +417,7 @@ def test_it_waits_in_a_new_timeline(api, old, monkeypatch):
     wait()
 
 
-def test_a_superseded_site_mirrors_nothing(api, old, monkeypatch):
+def test_cluster_superseded_by_a_failover_runs_no_mirrors(api, old, monkeypatch):
     old.follow()
     with monkeypatch.context() as patch:
         patch.setattr(api.under_test.core, "condition", CoreCondition(superseded_by=2))
@@ -431,7 +433,7 @@ def test_a_superseded_site_mirrors_nothing(api, old, monkeypatch):
     assert old.synced() == {}
 
 
-def test_it_goes_with_its_repository(api, old, client, team):
+def test_mirror_follows_its_repository_through_rename_delete_and_undelete(api, old, client, team):
     old.follow()
     client.repositories.fork(old.path, f"{team}/fork")
     client.repositories.rename(old.path, f"{team}/renamed")
@@ -456,7 +458,9 @@ def test_it_goes_with_its_repository(api, old, client, team):
     assert refs_of(old.here) == refs_of(old.url)
 
 
-def test_a_pause_keeps_the_mirror_of_all_but_a_purged_repository(api, old, client, monkeypatch):
+def test_deletion_pause_keeps_mirrors_of_deleted_but_not_of_purged_repositories(
+    api, old, client, monkeypatch
+):
     core, keys = api.under_test.core, []
     monkeypatch.setattr(core, "condition", core_pb2.CoreCondition(deletion_pause_s=60))
     for path in old.path, f"{old.path}-purged":
@@ -475,7 +479,7 @@ def test_a_pause_keeps_the_mirror_of_all_but_a_purged_repository(api, old, clien
     eventually(lambda: not stored(api, keys[0]), what="the sweep")
 
 
-def test_the_list_has_pages_and_only_the_folder(old, client, team):
+def test_mirror_list_is_paginated_and_filtered_by_folder(old, client, team):
     paths = [f"{team}/a", f"{team}/b", f"{team}/b", f"{team}x/c"]
     for path in set(paths):
         client.repositories.create(path)
@@ -520,7 +524,7 @@ def test_idle_mirrors_load_no_evicted_repository(api, old, client, monkeypatch):
     assert refs_in(copy) == refs_in(old.bare)
 
 
-def test_mirrors_call_themselves_git(old, client):
+def test_mirror_user_agent_starts_with_git_or_git_lfs(old, client):
     agents = set()
     old.served.instead = lambda it: agents.add(("/lfs/" in it.path, it.headers["User-Agent"]))
     old.work.commit("large", {"a.bin": pointer(b"lost")})
@@ -539,7 +543,7 @@ def turns(api, old):
     return own
 
 
-def test_a_server_gets_its_pause_and_its_words_are_told(api, old, client):
+def test_retry_after_is_honored_and_the_servers_message_is_reported(api, old, client):
     def refused(status, **more):
         body = b"slow\n\x1bdown"
         old.served.instead = lambda it: (
@@ -557,7 +561,7 @@ def test_a_server_gets_its_pause_and_its_words_are_told(api, old, client):
     assert 3600 < refused(403, Retry_After="9" * 400) < 7200
 
 
-def test_a_busy_repository_is_pushed_at_a_pace(api, old, client, monkeypatch):
+def test_push_mirror_of_a_busy_repository_is_rate_limited(api, old, client, monkeypatch):
     monkeypatch.setattr(runner, "_BURST", 1)
     monkeypatch.setattr(runner, "_PUSH_PAUSE_S", 3600)
     (copy, url), mirrors = empty_remote(old), api.under_test.edge.mirrors.runner
@@ -573,7 +577,7 @@ def test_a_busy_repository_is_pushed_at_a_pace(api, old, client, monkeypatch):
     eventually(lambda: refs_in(copy) == {MAIN: old.first}, what="the push")
 
 
-def test_a_pattern_that_may_be_meant_as_a_folder_gets_a_note(old, cli, team):
+def test_only_pattern_that_looks_like_a_folder_name_gets_a_hint(old, cli, team):
     source = old.url.rpartition("/")[0] + "/"
     added = cli("add", f"{team}/cache/", source, "--pull", "--only=acme", "--only=other/*")
     assert added.stderr.count("for a folder, write") == added.stderr.count("'acme/*'") == 1

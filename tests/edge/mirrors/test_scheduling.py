@@ -49,7 +49,7 @@ def add(api, client, *paths):
         client.mirrors.add(path, url, "push")
 
 
-def test_only_a_changed_mirror_is_read(api, client, team, tick):
+def test_scheduler_tick_reads_only_changed_mirrors(api, client, team, tick):
     idle, old, new = (f"{team}/{name}" for name in ("idle", "old", "new"))
     mirrors = api.under_test.edge.mirrors.runner
     add(api, client, idle, old)
@@ -72,7 +72,9 @@ def test_only_a_changed_mirror_is_read(api, client, team, tick):
         assert (*tick(), mirrors.troubled_paths) == ({new}, set(), troubled)
 
 
-def test_the_review_of_rights_reaches_every_mirror(api, endpoint, team, tick, monkeypatch):
+def test_periodic_owner_permission_check_covers_every_mirror(
+    api, endpoint, team, tick, monkeypatch
+):
     mirrors, paths = api.under_test.edge.mirrors.runner, [f"{team}/{name}" for name in "abc"]
     owner = add_user(api, "admin", f"{team}/")
     with quorepo.Client(endpoint, token=owner.token) as client:
@@ -110,7 +112,9 @@ def running(api, client, team, tick, monkeypatch, tmp_path):
     api.under_test.do(mirrors.job().close())
 
 
-def test_a_silent_core_ends_no_pull_and_only_postpones_a_push(api, tick, running, monkeypatch):
+def test_unavailable_raft_core_cancels_no_pull_and_only_postpones_a_push(
+    api, tick, running, monkeypatch
+):
     edge, pull, push = api.under_test.edge, running[runner.PULL], running[runner.PUSH]
     with monkeypatch.context() as patch:
         patch.setattr(api.under_test.core, "status", unavailable)
@@ -124,7 +128,7 @@ def test_a_silent_core_ends_no_pull_and_only_postpones_a_push(api, tick, running
     assert running[runner.PUSH] is not push
 
 
-def test_a_slow_write_of_the_runner_ends_no_run(api, tick, running, monkeypatch):
+def test_slow_state_write_cancels_no_running_sync(api, tick, running, monkeypatch):
     async def sweep():
         raise OutcomeUnknown("the disk is slow")
 
@@ -134,7 +138,7 @@ def test_a_slow_write_of_the_runner_ends_no_run(api, tick, running, monkeypatch)
     assert not any(task.cancelling() for task in running.values())
 
 
-def test_another_term_ends_all_runs(api, tick, running, monkeypatch):
+def test_new_raft_term_cancels_all_running_syncs(api, tick, running, monkeypatch):
     async def later_term(*_):
         return 7
 
@@ -144,7 +148,7 @@ def test_another_term_ends_all_runs(api, tick, running, monkeypatch):
     assert [task.cancelling() for task in tasks] == [1, 1]
 
 
-def test_a_failed_tick_misses_no_change(api, client, team, tick, monkeypatch):
+def test_failed_scheduler_tick_misses_no_change(api, client, team, tick, monkeypatch):
     def fail(*_):
         raise Unavailable("the disk is slow")
 

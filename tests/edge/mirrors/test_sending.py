@@ -78,7 +78,9 @@ def pair(api, client, path, remote):
 
 
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
-def test_only_new_objects_of_chosen_refs_go(api, client, path, remote, object_format, monkeypatch):
+def test_only_new_objects_of_selected_refs_are_sent(
+    api, client, path, remote, object_format, monkeypatch
+):
     pair = Pair(api, client, path, remote, object_format)
     hiding = GitSection(hidden_refs=("refs/heads/hidden",))
     monkeypatch.setattr(pair.node.edge.mirrors.sender, "git", hiding)
@@ -96,7 +98,7 @@ def test_only_new_objects_of_chosen_refs_go(api, client, path, remote, object_fo
     git("-C", str(pair.bare), "fsck", "--strict")
 
 
-def test_an_undecided_repository_takes_sha256_and_one_with_sha1_refuses_it(
+def test_sha256_push_succeeds_to_a_remote_without_a_format_and_fails_to_a_sha1_one(
     api, client, path, remote
 ):
     pair = Pair(api, client, path, remote, "sha256")
@@ -129,7 +131,7 @@ def test_a_resent_push_overwrites_no_work_of_others(pair, remote):
     assert pair.there()["main"] == theirs
 
 
-def test_an_edit_of_a_large_file_goes_as_a_delta(pair, monkeypatch):
+def test_edit_of_a_large_file_is_sent_as_a_delta(pair, monkeypatch):
     text = random.Random(1).randbytes(100_000).hex()
     sizes = []
     monkeypatch.setattr(steps.PushSizes, "may_try", lambda _, size, __: not sizes.append(size))
@@ -165,7 +167,7 @@ def test_a_ref_that_moves_meanwhile_is_not_overwritten(pair, remote):
     assert pair.there() == {"main": theirs}
 
 
-def test_a_report_without_the_refs_is_no_success(pair, remote):
+def test_push_report_without_ref_statuses_is_a_failure(pair, remote):
     def omit_refs(handler):
         if handler.command != "POST":
             return False
@@ -189,7 +191,7 @@ def test_a_refused_ref_stops_no_other(pair):
     assert pair.there().keys() == {"main", "a", "c"}
 
 
-def test_a_long_refusal_ends_after_a_word(pair):
+def test_long_refusal_message_is_truncated_at_a_word_boundary(pair):
     hook = pair.bare / "hooks/pre-receive"
     hook.parent.mkdir(exist_ok=True)
     hook.write_text("#!/bin/sh\nyes error: refusal | head -100; exit 1\n")
@@ -205,7 +207,7 @@ def test_the_credential_follows_no_redirect_to_another_origin(pair, remote, tmp_
     assert [given for _path, given in remote.seen] == ["", ""]
 
 
-def test_lfs_files_go_before_the_refs(pair, client, path):
+def test_lfs_files_are_uploaded_before_refs_are_pushed(pair, client, path):
     content, address = b"large" * 100_000, pair.node.address
     Lfs(address, path).upload(content)
     pair.work.commit("large", {"a.bin": pointer(content)})
@@ -251,7 +253,7 @@ def test_an_unknown_outcome_at_another_quorepo_is_neither_success_nor_refusal(pa
     assert failure.value.message.count("refs/heads/main may have been applied") == 1
 
 
-def test_a_mirror_to_itself_undoes_nothing(pair):
+def test_push_mirror_pointing_at_its_own_repository_does_not_rewind_refs(pair):
     node = pair.node
     old = node.do(node.edge.replica.reads.open(pair.path))
     pair.work.commit("second")
@@ -263,7 +265,7 @@ def test_a_mirror_to_itself_undoes_nothing(pair):
 
 
 @pytest.mark.slow
-def test_ten_thousand_refs(api, pair, remote):
+def test_mirror_pushes_ten_thousand_refs(api, pair, remote):
     head = pair.work.head()
     lines = "".join(f"{head} refs/tags/t{number:05}\n" for number in range(9_999))
     use_ref_files(pair.work.path / ".git")
@@ -316,7 +318,7 @@ def limited(pair, remote, how, limit=25_000):
 
 
 @pytest.mark.parametrize("how", ["git", 413, 500, "hang up"])
-def test_a_long_history_goes_in_steps(pair, remote, how, monkeypatch):
+def test_long_history_is_pushed_in_several_steps(pair, remote, how, monkeypatch):
     if how in (500, "hang up"):
         monkeypatch.setattr(steps, "_UNCLEAR_BYTES_MIN", 0)
     uploads = limited(pair, remote, how)
@@ -327,7 +329,7 @@ def test_a_long_history_goes_in_steps(pair, remote, how, monkeypatch):
     assert sum(uploads) < (3 if how in ("git", 413) else 4) * 60_000  # an unclear one is resent
 
 
-def test_each_step_keeps_the_commits_of_the_remote(pair, remote, monkeypatch):
+def test_each_partial_push_is_a_fast_forward_of_the_remote(pair, remote, monkeypatch):
     monkeypatch.setattr(steps, "_FIRST_BYTES_MAX", 25_000)
     pair.work.git("branch", "side")
     pair.work.commit("theirs")
@@ -354,7 +356,7 @@ def test_a_commit_above_the_limit_stops_only_its_refs(pair, remote):
     assert len(uploads) <= 4
 
 
-def test_a_hook_that_refuses_all_costs_few_uploads(pair, remote, monkeypatch):
+def test_remote_hook_that_rejects_every_push_causes_only_a_few_attempts(pair, remote, monkeypatch):
     monkeypatch.setattr(steps, "_SEARCH_BYTES_MIN", 0)
     hook = pair.bare / "hooks/pre-receive"
     hook.parent.mkdir(exist_ok=True)
@@ -364,7 +366,7 @@ def test_a_hook_that_refuses_all_costs_few_uploads(pair, remote, monkeypatch):
     assert (len(pair.send()[1]), len(uploads) <= 6) == (16, True)
 
 
-def test_a_large_merge_follows_its_branch_in_the_same_run(pair, remote):
+def test_oversized_merge_is_pushed_in_the_same_sync_as_its_merged_branch(pair, remote):
     limited(pair, remote, "git")
     pair.work.git("checkout", "-b", "side")
     side = [grow(pair, name) for name in "wxyz"][-1]
@@ -378,7 +380,7 @@ def test_a_large_merge_follows_its_branch_in_the_same_run(pair, remote):
     assert pair.there() == {"main": pair.work.head(), "v1": pair.work.head(), "side": side}
 
 
-def test_a_refusal_of_lfs_ends_the_run_with_its_pause_or_its_words(pair, remote):
+def test_lfs_refusal_fails_the_sync_with_the_servers_retry_after_or_message(pair, remote):
     def refused(*told, **more):
         remote.instead = lambda it: "/lfs/" in it.path and not answer(it, *told, **more)
         with pytest.raises(SourceFailed) as failed:

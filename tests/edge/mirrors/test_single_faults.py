@@ -215,7 +215,7 @@ def test_a_push_mirror_survives_a_fault_at_each_request(api, client, forge, old,
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_job_behind_a_cache_survives_a_fault_at_each_request(api, forge, team, tmp_path, fault):
+def test_clone_through_a_cache_survives_a_fault_at_each_request(api, forge, team, tmp_path, fault):
     add_folder(forge, team, on_demand=True)
     for name in forge.each_fault(fault):
         forge.copy(name)
@@ -236,7 +236,7 @@ def test_a_discarded_pack_does_not_count_against_the_size_limit(api, client, for
         configure(api, bytes_max=former)
 
 
-def test_files_that_came_stay_when_the_lfs_server_goes_down(client, forge, path):
+def test_downloaded_files_are_kept_when_the_lfs_server_goes_down(client, forge, path):
     batches, last = itertools.count(), named(FILES[-1])["oid"]
     forge.hook = lambda it: (
         (last in it.path or (it.path.endswith("/batch") and next(batches))) and reset(it)
@@ -254,7 +254,7 @@ def test_an_outage_is_not_reported_as_a_missing_file(api, forge, team, on_demand
     assert lfs.codes("download", FILES[0], b"a new picture") == ["link", 503]
 
 
-def test_a_fault_at_one_file_of_a_batch_is_not_reported_as_its_lack(api, forge, team):
+def test_server_error_for_one_file_of_a_batch_is_not_reported_as_a_missing_file(api, forge, team):
     def spoil(told):
         del told["actions"]
         told["error"] = {"code": 503, "message": "busy"}
@@ -290,9 +290,7 @@ def test_a_link_gets_the_credential_only_if_git_lfs_would_send_it(
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
-def test_a_redirected_upload_takes_its_content_along_but_no_credential(
-    client, forge, old, tmp_path, status
-):
+def test_redirected_upload_resends_its_body_but_no_credential(client, forge, old, tmp_path, status):
     def redirect(handler):
         if handler.command == "PUT":
             answer(handler, status, Location=store.url(handler.path[1:]))
@@ -343,7 +341,7 @@ def test_a_sign_in_page_does_not_count_as_a_stored_file(client, forge, old, meth
     assert refs_in(bare) == {}
 
 
-def test_an_empty_answer_confirms_an_upload_whatever_its_type(client, forge, old):
+def test_empty_200_confirms_an_lfs_upload_whatever_its_content_type(client, forge, old):
     """Google's buckets call it HTML, and some servers offer every upload again."""
     run_import(client, old.path, forge.copy("source"))
     bare = forge.empty("copy")
@@ -352,7 +350,9 @@ def test_an_empty_answer_confirms_an_upload_whatever_its_type(client, forge, old
     run_mirror(client, old.path, forge.gateway.url(bare.name), "push")
 
 
-def test_a_withheld_credential_is_explained(client, forge, path, tmp_path):
+def test_error_explains_that_the_credential_is_not_sent_to_another_origin(
+    client, forge, path, tmp_path
+):
     with backend(tmp_path) as elsewhere:
         elsewhere.authorization, forge.links = SECRET, elsewhere.url("store")
         with pytest.raises(errors.SourceFailed, match="only to the URL's own origin") as failed:
@@ -361,7 +361,7 @@ def test_a_withheld_credential_is_explained(client, forge, path, tmp_path):
     assert {given for _path, given in elsewhere.seen} == {""}
 
 
-def test_the_former_name_of_actions_is_read(client, forge, path):
+def test_legacy_links_field_is_accepted_in_place_of_lfs_actions(client, forge, path):
     forge.edit = lambda told: told.update(_links=told.pop("actions"))
     assert run_import(client, path, forge.copy("app")).lfs.files == 2
 
@@ -395,7 +395,7 @@ def test_a_refused_credential_is_paused_for_all_its_mirrors(api, client, forge, 
     assert all(map(is_served, names))
 
 
-def test_refusals_of_other_repositories_pause_no_mirror_that_works(api, forge, team):
+def test_401s_for_other_repositories_do_not_pause_a_working_mirror(api, forge, team):
     add_folder(forge, team, SECRET, on_demand=True)
     forge.hook = lambda it: it.path.startswith("/absent") and not answer(it, 401)
     url = api.under_test.url(f"{team}/{forge.old.bare.stem}")

@@ -168,7 +168,7 @@ def test_folder_moves_with_its_settings(api, client, old, new):
         client.repositories.rename(unique("unused") + "/", unique("third") + "/")
 
 
-def test_move_interrupted_at_every_step_protects_and_finishes(
+def test_move_interrupted_at_any_step_keeps_protections_and_can_be_finished(
     api, client, endpoint, old, before_entries, monkeypatch
 ):
     monkeypatch.setattr(folder_moves, "_AT_ONCE", 1)
@@ -228,13 +228,13 @@ def test_command_reports_the_plan_and_an_unfinished_move(endpoint, old, new, bef
     assert run().output == f"renamed {old} to {new}, with 2 repositories\n"
 
 
-def test_interrupted_command_says_that_it_must_be_repeated(endpoint, old, new, monkeypatch):
+def test_interrupted_rename_command_tells_the_user_to_run_it_again(endpoint, old, new, monkeypatch):
     monkeypatch.setattr(Repositories, "rename", Mock(side_effect=KeyboardInterrupt))
     environment = {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
     assert "repeat this command" in CliRunner().invoke(rename, [old, new], env=environment).stderr
 
 
-def test_repository_created_during_the_move_goes_along(client, old, new, before_entries):
+def test_repository_created_during_the_move_is_moved_too(client, old, new, before_entries):
     client.rules.set(old, "main", no_force=True)
     create = lambda: client.repositories.create(f"{old}a-late")  # noqa: E731
     before_entries(once(enters(FolderMove.STAGE_CLEARING), create))
@@ -248,7 +248,7 @@ def ends(command):
 
 
 @pytest.mark.parametrize("moment", [removes_grant, ends])
-def test_repository_created_while_clearing_goes_along(
+def test_repository_created_while_old_grants_are_removed_is_moved_too(
     api, client, endpoint, old, new, before_entries, moment
 ):
     add_user(api, "read", old)
@@ -260,7 +260,7 @@ def test_repository_created_while_clearing_goes_along(
     assert not any([paths(client, old), grants(api, old)])
 
 
-def test_late_repository_that_cannot_move_is_named_and_keeps_its_creator(
+def test_unmovable_repository_created_mid_move_is_reported_and_stays_writable(
     api, client, endpoint, old, new, before_entries
 ):
     creator = add_user(api, "write", old)
@@ -274,7 +274,7 @@ def test_late_repository_that_cannot_move_is_named_and_keeps_its_creator(
     assert client.repositories.rename(old, new, keep_expiry=True).repository_count == 3
 
 
-def test_admin_of_only_the_target_takes_no_late_repository(
+def test_admin_of_only_the_target_cannot_move_a_repository_created_mid_move(
     api, client, endpoint, old, new, before_entries
 ):
     lead = add_user(api, "admin", old)
@@ -289,7 +289,7 @@ def test_admin_of_only_the_target_takes_no_late_repository(
 
 
 @pytest.mark.parametrize("step", ["reserve_path", "creator's grant"])
-def test_creation_that_a_whole_move_overtakes_locks_nobody_out(
+def test_creation_that_races_a_folder_move_does_not_lock_out_the_creator(
     api, client, endpoint, old, new, monkeypatch, step
 ):
     creator, edge = add_user(api, "write", old), api.under_test.edge
@@ -313,7 +313,7 @@ def test_creation_that_a_whole_move_overtakes_locks_nobody_out(
         assert client.access.check(creator.user, f"{new}late").role == "admin"
 
 
-def test_import_whose_last_rename_a_whole_move_overtakes_is_refused(
+def test_import_is_refused_if_its_folder_moves_just_before_its_final_rename(
     api, client, old, new, work, tmp_path, monkeypatch
 ):
     importer, core = add_user(api, "write", old), api.under_test.edge.base.core
@@ -371,7 +371,7 @@ def test_import_that_ends_after_the_move_is_as_protected_as_before(api, client, 
     assert not push_tag(api, f"{old}app", asked.token)[0]  # the callback is down
 
 
-def test_old_folder_keeps_only_the_grants_that_still_lower_a_role(api, client, old, new):
+def test_old_folder_keeps_only_grants_that_restrict_an_inherited_role(api, client, old, new):
     outer, inner = add_user(api, "write", "/"), add_user(api, "write", old)
     for user in outer, inner:
         client.access.grant(user.user, "read", f"{old}sub/")
@@ -385,7 +385,7 @@ def test_old_folder_keeps_only_the_grants_that_still_lower_a_role(api, client, o
     client.callbacks.remove(old)
 
 
-def test_folder_moves_back_with_the_settings_that_it_has_by_then(api, client, old, new):
+def test_moving_a_folder_back_uses_its_current_settings(api, client, old, new):
     lifted, excluded = add_user(api, "read", "/"), add_user(api, "read", "/")
     for user in lifted, excluded:
         client.access.grant(user.user, "none", old)
@@ -412,7 +412,7 @@ def test_repeated_move_says_that_the_folder_has_moved(client, old, new):
         client.repositories.rename(old, new)
 
 
-def test_move_back_replaces_no_limit_of_a_higher_admin(api, client, endpoint, old):
+def test_moving_back_cannot_replace_a_limit_set_by_a_higher_admin(api, client, endpoint, old):
     source, target = f"{old}sub/", f"{old}other/"
     with as_user(endpoint, add_user(api, "admin", old)) as tenant:
         tenant.repositories.rename(source, target)
@@ -427,7 +427,9 @@ def test_setting_whose_new_path_would_be_too_long_refuses_the_move(api, client, 
         client.repositories.rename(old, unique("n" * 40) + "/")
 
 
-def test_move_turns_around_at_every_step(api, client, old, new, before_entries, monkeypatch):
+def test_interrupted_move_can_be_reversed_at_every_step(
+    api, client, old, new, before_entries, monkeypatch
+):
     monkeypatch.setattr(folder_moves, "_AT_ONCE", 1)
     user, target = add_user(api, "write", old), f"{new}in/"
     client.access.grant(user.user, "none", f"{old}sub/")
@@ -453,7 +455,7 @@ def test_move_turns_around_at_every_step(api, client, old, new, before_entries, 
     client.webhooks.remove(target, hook.id)
 
 
-def test_turning_around_needs_an_option_only_for_what_began_at_the_target(
+def test_reversing_a_move_needs_allow_weaker_only_for_repos_created_at_the_target(
     client, old, new, halfway
 ):
     client.rules.set(new, "main", no_force=True)
@@ -467,7 +469,9 @@ def test_turning_around_needs_an_option_only_for_what_began_at_the_target(
     assert client.repositories.rename(old, unique("third") + "/").repository_count == 2
 
 
-def test_request_whose_move_is_turned_around_reports_no_success(api, client, old, new, monkeypatch):
+def test_move_request_fails_if_the_move_is_reversed_concurrently(
+    api, client, old, new, monkeypatch
+):
     core, turn = (
         api.under_test.edge.base.core,
         once(bool, lambda: client.repositories.rename(new, old)),
@@ -485,7 +489,7 @@ def test_request_whose_move_is_turned_around_reports_no_success(api, client, old
     assert paths(client, old) == ["app", "sub/lib"]
 
 
-def test_move_turns_around_only_after_the_upgrade(tmp_path):
+def test_reversing_an_unfinished_move_requires_the_upgraded_cluster_level(tmp_path):
     with (
         starting_at(BASE_LEVEL),
         serving_api(tmp_path / "data", callbacks=OPEN) as api,
@@ -505,7 +509,7 @@ def test_move_turns_around_only_after_the_upgrade(tmp_path):
         assert client.repositories.rename("new/", "old/").repository_count == 1
 
 
-def test_health_names_a_move_that_stands_still_to_its_admins(
+def test_health_reports_a_stalled_move_and_shows_its_paths_only_to_admins(
     api, client, endpoint, old, new, halfway, monkeypatch
 ):
     def stalled(caller):
@@ -538,7 +542,9 @@ TAKING_AWAY = {
 
 @pytest.mark.parametrize("half", ["old", "new"])
 @pytest.mark.parametrize("name", TAKING_AWAY)
-def test_restriction_reaches_both_halves(api, client, old, new, halfway, name, half):
+def test_restriction_added_mid_move_applies_to_both_the_old_and_the_new_folder(
+    api, client, old, new, halfway, name, half
+):
     user = add_user(api, "write", old)
     if name == "stricter rule":
         client.rules.set(
@@ -553,7 +559,7 @@ def test_restriction_reaches_both_halves(api, client, old, new, halfway, name, h
     assert client.repositories.rename(old, new).repository_count == 2
 
 
-def test_revocation_below_a_parent_reaches_the_moved_half_but_not_its_parents(
+def test_recursive_revocation_mid_move_covers_the_target_but_not_its_parents(
     api, client, old, new, before_entries
 ):
     user = add_user(api, "write", f"{old}sub/")
@@ -569,7 +575,7 @@ def test_revocation_below_a_parent_reaches_the_moved_half_but_not_its_parents(
     client.repositories.rename(f"{old}sub/", f"{new}sub/", allow_weaker=True)
 
 
-def test_grant_that_clearing_has_removed_can_still_be_revoked(
+def test_grant_can_be_revoked_by_its_old_path_until_the_move_ends(
     api, client, old, new, before_entries
 ):
     user = add_user(api, "write", old)
@@ -578,7 +584,9 @@ def test_grant_that_clearing_has_removed_can_still_be_revoked(
     assert not grants(api, new)
 
 
-def test_revocation_raises_no_role_in_the_other_half(api, client, old, new, halfway):
+def test_revocation_mid_move_does_not_raise_the_users_role_in_the_new_folder(
+    api, client, old, new, halfway
+):
     user = add_user(api, "write", new)
     client.access.grant(user.user, "read", old)
     halfway(f"{new}in/")
@@ -586,7 +594,9 @@ def test_revocation_raises_no_role_in_the_other_half(api, client, old, new, half
     assert not can_fetch(api, f"{new}in/app", user.token)
 
 
-def test_copy_that_overtakes_its_revocation_is_removed(api, client, old, new, before_entries):
+def test_grant_revoked_while_being_copied_is_removed_from_the_new_folder(
+    api, client, old, new, before_entries
+):
     user = add_user(api, "read", old)
     copies = lambda command: command.change_access.set_grant.subject == user.user  # noqa: E731
     before_entries(once(copies, lambda: client.access.revoke(user.user, old)))
@@ -607,7 +617,9 @@ WIDENING = {
 
 
 @pytest.mark.parametrize("name", WIDENING)
-def test_other_change_stays_in_its_half_and_stops_the_move(api, client, old, new, halfway, name):
+def test_access_widened_mid_move_applies_to_one_folder_and_blocks_the_move(
+    api, client, old, new, halfway, name
+):
     user = add_user(api, "write", "/")
     client.access.grant(user.user, "read", old)
     client.access.grant(user.user, "none", f"{old}sub/")
@@ -622,7 +634,7 @@ def test_other_change_stays_in_its_half_and_stops_the_move(api, client, old, new
         client.repositories.rename(old, new, allow_weaker=True, allow_losses=True)
 
 
-def test_revocation_that_an_older_node_made_in_one_half_stops_the_move(
+def test_revocation_by_an_older_node_in_only_one_folder_blocks_the_move(
     api, client, old, new, halfway
 ):
     user = add_user(api, "read", old)
@@ -654,7 +666,7 @@ def test_used_or_nested_target_is_refused(api, client, old):
             client.repositories.rename(source, target)
 
 
-def test_weaker_parents_need_an_option(api, client, old, new):
+def test_move_to_a_less_protected_parent_requires_allow_weaker(api, client, old, new):
     source, target = f"{old}sub/", f"{new}sub/"
     user, excluded = add_user(api, "read", new), add_user(api, "read", "/")
     client.access.grant(excluded.user, "none", old)
@@ -681,7 +693,9 @@ def test_new_parents_rules_and_quota_refuse_before_anything_moves(api, client, o
     assert paths(client, old) == ["app", "sub/lib"]
 
 
-def test_tenant_moves_no_higher_admins_limit_or_binding(api, client, endpoint, old, new):
+def test_tenant_cannot_move_a_limit_or_binding_set_by_a_higher_admin(
+    api, client, endpoint, old, new
+):
     user = add_user(api, "write", old)
     with as_user(endpoint, user) as tenant:
         for folder in old, new:
@@ -716,14 +730,16 @@ def test_deleted_repository_keeps_its_protection(api, client, old, new):
     assert not can_fetch(api, f"{old}app", user.token)
 
 
-def test_deleted_copy_of_a_refused_restore_is_no_loss(client, old, new):
+def test_deleted_leftover_of_a_refused_restore_does_not_need_allow_losses(client, old, new):
     unfinished = f"{old}.restoring-{'a' * 12}-{'b' * 12}"
     client.repositories.create(unfinished)
     client.repositories.delete(unfinished)
     assert not client.repositories.rename(old, new).warnings
 
 
-def test_webhook_whose_owner_would_be_no_admin_needs_an_option(api, client, endpoint, old, new):
+def test_move_that_would_stop_a_webhook_of_a_non_admin_owner_is_refused(
+    api, client, endpoint, old, new
+):
     with as_user(endpoint, add_user(api, "admin", old)) as owner:
         hook = owner.webhooks.add(f"{old}sub/", UNCALLED, secret=SECRET)
     with pytest.raises(errors.ApiError, match=r"webhook .* stops"):
@@ -785,7 +801,7 @@ def test_webhook_gets_each_event_once(
     assert not list(client.webhooks.list(old))
 
 
-def test_webhook_that_is_moved_and_removed_between_two_reads_stops(api, client, old, new):
+def test_webhook_moved_and_removed_between_two_config_reloads_stops(api, client, old, new):
     edge, routings = api.under_test.edge, []
     hook = client.webhooks.add(old, UNCALLED, secret=SECRET)
 
@@ -815,7 +831,9 @@ def test_folder_without_a_slash_on_both_paths_gets_a_hint(client, old, new):
             client.repositories.rename(*paths)
 
 
-def test_dry_run_refuses_a_former_path_as_the_rename_does(api, client, endpoint, old, new):
+def test_dry_run_also_refuses_a_rename_onto_another_repositorys_former_path(
+    api, client, endpoint, old, new
+):
     client.repositories.rename(f"{old}app", f"{new}app")
     with as_user(endpoint, add_user(api, "write", old)) as writer:
         writer.repositories.create(f"{old}mine")
@@ -831,7 +849,7 @@ def test_clones_keep_working_after_a_move_and_it_can_be_reversed(api, client, ol
     assert client.repositories.rename(new, old).repository_count == 2
 
 
-def test_taking_other_repositories_former_paths_needs_an_option(client, old, new):
+def test_move_onto_the_former_path_of_another_repository_requires_allow_losses(client, old, new):
     client.repositories.create(f"{new}app")
     client.repositories.rename(new, unique("third") + "/")
     for dry_run in True, False:
@@ -842,7 +860,7 @@ def test_taking_other_repositories_former_paths_needs_an_option(client, old, new
     assert f"clones of '{new}app'" in warning
 
 
-def test_history_names_both_folders_only_at_the_new_one(api, client, old, new):
+def test_access_history_records_the_move_under_the_new_folder(api, client, old, new):
     client.repositories.rename(old, new)
     query = "SELECT subject, scope, detail FROM access_history WHERE action = 'folder move set'"
     rows = api.under_test.edge.replica.directory.many_rows(
@@ -851,11 +869,11 @@ def test_history_names_both_folders_only_at_the_new_one(api, client, old, new):
     assert (old, new, "clearing") in map(tuple, api.under_test.do(rows))
 
 
-def test_slashes_still_name_a_repository_without_such_a_folder(client, old):
+def test_trailing_slash_renames_a_repository_if_no_such_folder_exists(client, old):
     assert client.repositories.rename(f"{old}app/", f"{old}other/").path == f"{old}other"
 
 
-def test_dry_run_of_one_repository_refuses_and_warns_alike(api, client, old, new):
+def test_dry_run_of_a_repository_rename_gives_the_same_errors_and_warnings(api, client, old, new):
     user = add_user(api, "read", new)
     client.rules.set(old, "main", no_force=True)
     client.callbacks.set(old, UNCALLED, secret=SECRET, renames=True)

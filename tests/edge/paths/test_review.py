@@ -142,7 +142,7 @@ PROTECTIONS = {
 
 @MOVES
 @pytest.mark.parametrize("protect", PROTECTIONS)
-def test_protection_of_a_parent_ends_only_if_that_is_accepted(site, move, protect):
+def test_move_out_of_a_parents_protection_requires_allow_weaker(site, move, protect):
     protect(site, site.old)
     before = site.abilities()
     assert before.isdisjoint(PROTECTIONS[protect])
@@ -164,7 +164,7 @@ def test_protection_of_a_parent_ends_only_if_that_is_accepted(site, move, protec
 
 @MOVES
 @pytest.mark.parametrize("protect", PROTECTIONS)
-def test_move_below_the_same_protection_needs_no_option(site, move, protect):
+def test_move_within_the_same_protected_parent_needs_no_allow_weaker(site, move, protect):
     protect(site, site.old)
     before = site.abilities()
     move(site, site.old)
@@ -181,7 +181,7 @@ def test_move_below_the_same_protection_needs_no_option(site, move, protect):
         if one is not quota
     ],
 )
-def test_own_protection_goes_along(site, move, protect):
+def test_protection_set_on_the_moved_path_moves_with_it(site, move, protect):
     protect(site, f"{site.old}team/" if move is move_folder else site.path)
     before = site.abilities()
     assert before.isdisjoint(PROTECTIONS[protect])
@@ -191,7 +191,9 @@ def test_own_protection_goes_along(site, move, protect):
 
 @MOVES
 @pytest.mark.parametrize(("subject", "gained"), [("", {"read"}), ("@anyone", {"read", "public"})])
-def test_grant_of_a_new_parent_applies_only_if_that_is_accepted(site, move, subject, gained):
+def test_move_that_gains_a_grant_of_the_new_parent_requires_allow_weaker(
+    site, move, subject, gained
+):
     for number in range(101 * (move is rename and not subject)):  # more than a fork compares
         site.grant("none", site.new, f"@group-{number}")
     site.grant("read", site.new, subject)
@@ -204,7 +206,7 @@ def test_grant_of_a_new_parent_applies_only_if_that_is_accepted(site, move, subj
 
 
 @MOVES
-def test_expiry_goes_along_only_if_that_is_accepted(site, move):
+def test_moving_an_expiring_repository_requires_keep_expiry(site, move):
     site.client.repositories.expire(site.path, 3600)
     with pytest.raises(errors.ApiError) as refused:
         move(site, site.old, allow_weaker=True)
@@ -215,7 +217,7 @@ def test_expiry_goes_along_only_if_that_is_accepted(site, move):
 
 
 @MOVES
-def test_binding_of_the_new_path_applies_only_if_that_is_accepted(site, move):
+def test_move_into_the_scope_of_a_token_binding_requires_allow_weaker(site, move):
     bind(site.api, f"{site.old}crew/app")
     with pytest.raises(errors.ApiError, match=r"tokens of binding .* gain access"):
         move(site, site.old)
@@ -223,14 +225,16 @@ def test_binding_of_the_new_path_applies_only_if_that_is_accepted(site, move):
 
 
 @MOVES
-def test_own_callback_stops_only_if_that_is_accepted(site, endpoint, move):
+def test_move_that_would_disable_the_repositorys_callback_requires_allow_weaker(
+    site, endpoint, move
+):
     with quorepo.Client(endpoint, token=add_user(site.api, "admin", site.old).token) as owner:
         owner.callbacks.set(site.path, site.callback_url, secret=SECRET, fail_open=True)
     with pytest.raises(errors.ApiError, match=r"callback .* stops.* --allow-weaker"):
         move(site, site.new)
 
 
-def test_creator_may_accept_a_gain_but_is_not_told_whose(site, endpoint):
+def test_creator_may_pass_allow_weaker_but_is_not_told_who_gains_access(site, endpoint):
     creator = add_user(site.api, "write", site.top)
     site.grant("read", site.new)
     binding_of = f"{site.new}mine"
@@ -255,7 +259,7 @@ def test_refused_rename_asks_no_callback(site):
         assert not hook.asked
 
 
-def test_grant_that_comes_while_a_callback_is_asked_refuses_the_rename(site):
+def test_grant_added_during_the_callback_makes_the_rename_fail(site):
     with serving_hook() as hook:
         site.client.callbacks.set(site.top, hook.url, secret=SECRET, renames=True)
         hook.answer = lambda asked: site.grant("read", site.new) or YES
@@ -263,7 +267,7 @@ def test_grant_that_comes_while_a_callback_is_asked_refuses_the_rename(site):
             rename(site, site.new)
 
 
-def test_last_rename_of_a_restore_needs_no_option(site):
+def test_final_rename_of_a_restore_needs_no_allow_weaker(site):
     unfinished = f"{site.old}.restoring-{'a' * 12}-{'b' * 12}"
     site.client.repositories.create(unfinished)
     bind(site.api, f"{site.old}restored")
@@ -271,7 +275,7 @@ def test_last_rename_of_a_restore_needs_no_option(site):
     assert "binding" in warning
 
 
-def test_undelete_command_takes_the_option(site, endpoint):
+def test_undelete_command_accepts_allow_weaker(site, endpoint):
     site.grant("read", site.new)
     site.client.repositories.delete(site.path)
     environment = {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
@@ -281,7 +285,9 @@ def test_undelete_command_takes_the_option(site, endpoint):
 
 
 @pytest.mark.parametrize("page", ["leaked-secret.md", "tier.md"])
-def test_recipe_that_replaces_a_repository_passes_a_binding(site, endpoint, work, page):
+def test_documented_repository_replacement_works_on_a_path_with_a_token_binding(
+    site, endpoint, work, page
+):
     bind(site.api, site.path)
     work.commit("first")
     lines = block_with(f"docs/{page}", "repo delete").replace("team/app", site.path).splitlines()

@@ -61,7 +61,7 @@ def tagged(work, name):
     work.git("update-ref", "refs/pull/1/head", "main~")
 
 
-def test_pollers_load_nothing(api, server, tier, client, work, pushed):
+def test_ref_listings_and_metadata_calls_load_no_packs(api, server, tier, client, work, pushed):
     tagged(work, pushed)
     work.git("push", server.url(pushed), "outer", "refs/pull/1/head")
     evict(server, pushed)
@@ -118,7 +118,9 @@ async def test_a_flood_of_loads_does_not_queue_before_another_users_load(tmp_pat
 
 
 @pytest.mark.parametrize("is_evicted", [False, True])
-async def test_after_a_slow_lease_a_reader_waits_only_for_evicted_files(tmp_path, is_evicted):
+async def test_after_a_lease_timeout_a_reader_waits_only_if_its_files_were_evicted(
+    tmp_path, is_evicted
+):
     layout, timeouts_s = GroupLayout(tmp_path, 1), []
     file = layout.lfs_path(bytes(32))
     file.parent.mkdir(parents=True)
@@ -139,7 +141,7 @@ async def test_after_a_slow_lease_a_reader_waits_only_for_evicted_files(tmp_path
     assert timeouts_s == ([1, 10] if is_evicted else [1])
 
 
-async def test_a_late_look_for_the_tier_does_not_undo_an_eviction_s_news(tmp_path):
+async def test_stale_tier_check_does_not_disable_loading_after_an_eviction(tmp_path):
     loads, looked = Loads(mock.AsyncMock(), tmp_path, expects_tier=False), asyncio.Event()
 
     async def has_tier():
@@ -166,7 +168,7 @@ def test_a_clone_shows_the_progress_of_its_load(server, tier, cold, tmp_path, ve
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_quiet_clone_survives_the_keepalives_of_its_load(
+def test_quiet_clone_succeeds_with_keepalives_during_a_slow_load_from_cold_storage(
     server, tier, cold, tmp_path, version, monkeypatch
 ):
     monkeypatch.setattr(
@@ -182,7 +184,7 @@ def test_a_quiet_clone_survives_the_keepalives_of_its_load(
         cloned.result()
 
 
-def test_a_lease_spares_the_core_and_only_used_leases_are_renewed(
+def test_cached_lease_avoids_repeated_loads_and_only_used_leases_are_renewed(
     server, tier, work, cold, tmp_path
 ):
     with concurrent.futures.ThreadPoolExecutor() as threads:
@@ -200,7 +202,7 @@ def test_a_lease_spares_the_core_and_only_used_leases_are_renewed(
     assert tier.renewals == []
 
 
-def test_the_lease_of_a_running_job_is_renewed_and_not_given_up(server, tier, cold, monkeypatch):
+def test_lease_of_a_running_job_is_renewed_and_prevents_eviction(server, tier, cold, monkeypatch):
     monkeypatch.setattr(tier, "lease_ms", 300)
     view, job = server.do(server.edge.replica.reads.open(cold)), contextlib.AsyncExitStack()
     server.do(job.enter_async_context(server.edge.pools.workers.around(view.describe())))
@@ -226,7 +228,9 @@ def test_an_operator_prunes_and_optimizes_a_cold_repository(api, server, work, p
         assert server.core.tier.requests
 
 
-def test_a_failed_load_is_unavailable_with_its_cause(api, server, tier, work, cold, tmp_path):
+def test_failed_load_from_cold_storage_returns_unavailable_with_its_cause(
+    api, server, tier, work, cold, tmp_path
+):
     tier.problem = "the store does not answer"
     work.commit("third")
     for failed in (
@@ -260,7 +264,7 @@ def test_a_request_whose_packs_are_evicted_loads_them_again(api, server, tier, c
         clone(server.url(cold), tmp_path / name)
 
 
-def test_lfs_files_are_loaded_singly(server, tier, work, path):
+def test_lfs_files_are_loaded_individually(server, tier, work, path):
     work.commit("files", {"a.bin": pointer(b"a"), "b.bin": pointer(b"b")})
     work.git("push", WITHOUT_FILES, server.url(path), "main")
     lfs = Lfs(server.address, path)
@@ -273,7 +277,7 @@ def test_lfs_files_are_loaded_singly(server, tier, work, path):
     assert [len(one.lfs_oids) for one in tier.requests] == [1]
 
 
-def test_no_worker_keeps_the_space_of_an_evicted_pack(server, work, path, tmp_path):
+def test_workers_unmap_an_evicted_pack(server, work, path, tmp_path):
     for number in range(3):
         work.commit("large", {f"large{number}": os.urandom(2**20)})
         work.git("push", server.url(path), "main")

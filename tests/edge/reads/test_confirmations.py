@@ -57,7 +57,9 @@ def count(server, work, path):
 
 
 @pytest.mark.parametrize("caller", ["file", "user", pytest.param("ssh", marks=needs_openssh)])
-def test_each_command_of_git_costs_one(api, server, client, count, work, path, tmp_path, caller):
+def test_each_git_command_costs_one_read_index(
+    api, server, client, count, work, path, tmp_path, caller
+):
     user, via = add_user(api, "write"), {}
     url = server.url(path, TOKEN if caller == "file" else user.token)
     if caller == "ssh":
@@ -77,7 +79,7 @@ def test_each_command_of_git_costs_one(api, server, client, count, work, path, t
     assert [count(work.git, *command, **via) for command in commands] == [1] * len(commands)
 
 
-def test_calls_and_pages_cost_one(api, server, endpoint, count, path):
+def test_api_calls_and_web_pages_cost_one_read_index(api, server, endpoint, count, path):
     change = {"message": "m", "author": Signature("Ann", "ann@example.org")}
     with quorepo.Client(endpoint, token=add_user(api, "write").token) as client:
         assert count(client.refs.get, path, "refs/heads/main") == 1
@@ -86,7 +88,7 @@ def test_calls_and_pages_cost_one(api, server, endpoint, count, path):
     assert count(request, server, "GET", f"/{path}.git/") == 1
 
 
-def test_requests_that_may_be_of_different_clients_share_none(server, count, work, path):
+def test_proxied_or_pooled_requests_do_not_share_a_read_index(server, count, work, path):
     work.commit("second")
     for command in ("push", "ls-remote"):
         proxied = ("-c", "http.extraHeader=Via: 1.1 proxy", command, server.url(path), "main")
@@ -101,20 +103,22 @@ def test_requests_that_may_be_of_different_clients_share_none(server, count, wor
         assert [count(capabilities), count(capabilities)] == [0, 1]
 
 
-def test_an_object_format_that_may_have_changed_is_confirmed_before_it_is_named(
-    api, server, count, path
-):
+def test_advertising_an_undecided_object_format_costs_a_read_index(api, server, count, path):
     create(api, f"{path}-undecided")
     target = f"/{path}-undecided/info/refs?service=git-upload-pack"
     assert count(request, server, "GET", target, None, {"Git-Protocol": "version=2"}) == 1
 
 
 @pytest.mark.parametrize("agent", ["JGit/6.10.0", "go-git/5.x", "git/1.0", "git/dulwich/0.22.1"])
-def test_a_push_of_a_client_with_a_connection_pool_confirms_again(server, count, work, path, agent):
+def test_push_from_a_client_with_a_connection_pool_costs_a_second_read_index(
+    server, count, work, path, agent
+):
     assert count(work.git, "-c", f"http.userAgent={agent}", "push", server.url(path), "main:b") == 2
 
 
-def test_a_push_that_comes_late_or_has_lfs_confirms_again(server, count, work, path, monkeypatch):
+def test_late_push_or_push_with_lfs_costs_a_second_read_index(
+    server, count, work, path, monkeypatch
+):
     with monkeypatch.context() as patch:
         patch.setattr(conversation, "_PUSH_FOLLOWS_S", 0)
         assert count(work.git, "push", server.url(path), "main:late") == 2
@@ -122,7 +126,7 @@ def test_a_push_that_comes_late_or_has_lfs_confirms_again(server, count, work, p
     assert count(work.git, "push", server.url(path), "main:lfs") == 2
 
 
-def test_a_far_node_keeps_its_rights_fresh_without_requests(server, count, monkeypatch):
+def test_distant_node_refreshes_its_access_state_in_the_background(server, count, monkeypatch):
     monkeypatch.setattr(confirmations, "_FAR_S", -1)
     monkeypatch.setattr(server.edge.replica.states.confirmations, "_near_until", 0.0)
     later = time.monotonic() + confirmations.FRESH_S
@@ -176,7 +180,9 @@ def poll_again(core, waiting):
 
 
 @pytest.mark.parametrize("read", ["git", "linearizable", "local"])
-def test_a_rename_that_overtakes_a_push_shows_no_older_state(api, server, work, path, read):
+def test_read_during_a_rename_that_overtakes_a_push_sees_no_stale_refs(
+    api, server, work, path, read
+):
     core, new = server.core, f"{path}-new"
     old_id, new_id = create(api, path), create(api, new)
     work.commit("first")
@@ -219,7 +225,7 @@ def test_a_rename_that_overtakes_a_push_shows_no_older_state(api, server, work, 
     assert "refs/heads/main" in waiting.result()
 
 
-def test_a_deletion_that_waited_needs_its_grant_still(api, server, path):
+def test_delayed_deletion_is_denied_if_its_grant_was_lowered_meanwhile(api, server, path):
     lacked, user = [create(api, path)], add_user(api, "admin", path)
     server.core.lag = core_pb2.GroupLag(repository_ids=lacked, is_copying=True)
     with ThreadPoolExecutor() as pool:

@@ -69,7 +69,7 @@ MEASURED_ON_NODES = {"AddNode", "ReplaceNode", "Verify", "BackupNow", "EvictRepo
 LOWERED_BYTES = 64 * 1024
 
 
-def test_every_call_and_page_is_measured_or_listed(client):
+def test_every_call_and_page_is_measured_or_explicitly_exempt(client):
     names = reads(client, None, "") | steps(client, None, "", "", {})
     known = {re.match(r"/?[\w-]*", name)[0] for name in names} | INDEPENDENT | MEASURED_ON_NODES
     services = all_services()
@@ -120,7 +120,9 @@ def turns(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
-def test_calls_grow_linearly_and_leave_the_loop_free(api, client, tmp_path, turns, shape):
+def test_call_cost_grows_linearly_with_repository_size_and_never_blocks_the_event_loop(
+    api, client, tmp_path, turns, shape
+):
     browser = Browser(api.under_test.address).sign_in(TOKEN)
     costs, held, done = {}, {}, {}
 
@@ -241,7 +243,7 @@ def pushed(client, folder, path, shape):
     return work
 
 
-def test_reads_of_large_objects_stay_small_and_give_the_same_results(
+def test_reads_of_large_objects_use_bounded_memory_and_give_the_same_results(
     api, client, tmp_path, monkeypatch, measure, short_answers
 ):
     browser = Browser(api.under_test.address).sign_in(TOKEN)
@@ -315,7 +317,7 @@ def test_endless_or_deep_folders_are_listed_by_workers(api, client, tmp_path, me
         assert len(depths) > len(found.paths) > 1
 
 
-def test_a_batch_in_a_wide_folder_needs_one_job(api, client, tmp_path, monkeypatch):
+def test_batch_read_in_a_wide_folder_needs_one_worker_job(api, client, tmp_path, monkeypatch):
     lower_bounds(monkeypatch)
     pushed(client, tmp_path, "batch", Shape(files=3000))
     jobs = api.under_test.edge.base.metrics.queries.labels("excerpt", "worker")._value
@@ -343,7 +345,9 @@ def test_a_batch_does_not_search_a_wide_folder_for_each_path(client, tmp_path, m
     assert 0 < len(searches) < 200
 
 
-def test_a_page_of_long_messages_reads_little_more_than_it_returns(client, tmp_path, inflated):
+def test_commit_list_page_with_long_messages_inflates_little_more_than_it_returns(
+    client, tmp_path, inflated
+):
     pushed(client, tmp_path, "squashes", Shape(message_bytes=MB, commits=80))
     inflated.clear()
 
@@ -355,7 +359,7 @@ def test_a_page_of_long_messages_reads_little_more_than_it_returns(client, tmp_p
     assert len({commit.oid for commit in commits}) == 80
 
 
-def test_a_webhook_is_delivered_without_the_list_that_a_worker_cannot_finish(api, client, tmp_path):
+def test_webhook_is_delivered_without_commits_if_listing_them_takes_too_long(api, client, tmp_path):
     pushed(client, tmp_path, "endless", Shape(repeats=10))
     old, new = (client.commits.get("endless", name).oid for name in ("main~1", "main"))
     client.refs.update("endless", [RefUpdate("refs/heads/hooked", old, "")])
@@ -406,7 +410,7 @@ def test_a_clone_of_300_000_refs_is_allowed_and_is_a_long_read(api, client, tmp_
     assert long_reads.get() > before
 
 
-def test_pushes_of_very_many_refs_take_turns(api, client, tmp_path, monkeypatch):
+def test_pushes_of_very_many_refs_run_one_at_a_time(api, client, tmp_path, monkeypatch):
     node = api.under_test
     monkeypatch.setattr("quorepo.rpc.edge.writes.push._REFS_WITHOUT_TURN_MAX", 100)
     made = build_huge(WorkTree(tmp_path / "work"), Shape(refs=5000))

@@ -24,7 +24,7 @@ def states(api):
     return api.under_test.edge.replica.states
 
 
-def test_long_reads_take_turns_and_leave_the_threads_to_short_ones(api, states):
+def test_long_reads_run_one_at_a_time_and_do_not_block_short_ones(api, states):
     began, release, running, most = threading.Semaphore(0), threading.Event(), set(), []
 
     def long_read():
@@ -51,12 +51,12 @@ def test_long_reads_take_turns_and_leave_the_threads_to_short_ones(api, states):
 @pytest.mark.parametrize(
     "read", [lambda: spend(LONG_READ.steps + 1), read_budget.leave_to_worker], ids=["long", "large"]
 )
-def test_a_read_that_no_budget_covers_fails_alone(api, states, read):
+def test_read_that_exceeds_every_budget_raises_read_too_large(api, states, read):
     with pytest.raises(ReadTooLarge):
         api.under_test.do(states.in_thread(read))
 
 
-def test_a_read_ends_when_its_caller_has_left(api, states):
+def test_read_is_aborted_when_its_caller_is_cancelled(api, states):
     began, left, ended = threading.Event(), threading.Event(), threading.Event()
 
     def read():
@@ -141,7 +141,7 @@ def test_long_reads_of_one_repository_delay_none_of_another(start):
     assert [read.starts for read in queued] == [0, 0]
 
 
-def test_a_second_thread_is_given_up_for_another_user(api, start):
+def test_users_second_long_read_is_preempted_for_another_user(api, start):
     first = start("forge", "one")
     runs(first)
     second = start("forge", "two")
@@ -158,7 +158,7 @@ def test_a_second_thread_is_given_up_for_another_user(api, start):
     assert (first.starts, second.starts) == (1, 2)
 
 
-def test_repositories_take_turns_while_another_user_has_a_thread(api, start):
+def test_repositories_of_one_user_alternate_while_another_user_holds_a_thread(api, start):
     first, other = start("forge", "large"), start("ada", "large")
     runs(first, other)
     same, different = start("forge", "large"), start("forge", "other")

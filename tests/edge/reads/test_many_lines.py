@@ -17,7 +17,7 @@ from quorepo.storage.objectformat import ObjectFormat
 
 
 @pytest.mark.parametrize("kind", [RefMap, dict])
-def test_hidden_refs_are_counted_without_a_look_at_each(
+def test_visible_refs_are_counted_without_checking_each_ref(
     monkeypatch: pytest.MonkeyPatch, kind: type[Mapping[bytes, bytes]]
 ) -> None:
     """A list of repositories took a tenth of a second for each with 100,000 refs."""

@@ -85,7 +85,7 @@ def edge_with_caches(fraction, folder):
         yield api.under_test, client
 
 
-def test_memory_levels_off_over_ten_times_what_the_caches_hold(tmp_path):
+def test_memory_levels_off_when_reading_ten_times_more_repositories_than_are_cached(tmp_path):
     cached = 2  # views; the other caches hold fewer repositories
     paths = [f"app-{number}" for number in range(10 * cached)]
     first, rest = paths[: cached + 1], paths[cached + 1 :]
@@ -111,7 +111,7 @@ def test_memory_levels_off_over_ten_times_what_the_caches_hold(tmp_path):
     assert grown.total() < KEPT_BYTES_MAX * len(rest), grown.most_common(8)
 
 
-def test_packs_are_closed_if_they_grow_after_they_were_opened(tmp_path):
+def test_packs_are_closed_when_their_memory_use_outgrows_the_cache(tmp_path):
     paths = [f"app-{number}" for number in range(10)]
     with edge_with_caches(1 / 150, tmp_path) as (node, client):
         for path in paths:

@@ -52,7 +52,7 @@ def test_a_ref_is_hidden_for_as_long_as_a_member_hides_it(server, work, path):
     assert "refs/internal/fix" in git("ls-remote", server.url(path)).stdout
 
 
-def test_a_deleted_repository_stays_as_long_as_on_any_member(server, path):
+def test_deleted_repository_gets_the_longest_retention_of_any_member(server, path):
     member_has(server, undelete_retention_s=YEAR_S)
     with quorepo.Client(server.edge.config.listen.grpc, token=TOKEN) as client:
         client.repositories.create(path)
@@ -61,7 +61,7 @@ def test_a_deleted_repository_stays_as_long_as_on_any_member(server, path):
     assert deletion.delete_repository.retention_ms == 1000 * YEAR_S
 
 
-def test_no_history_is_cut_while_a_member_keeps_everything(server):
+def test_history_is_not_truncated_while_a_member_has_unlimited_retention(server):
     def cuts():
         server.core.commands.clear()
         server.do(job.step())
@@ -77,7 +77,9 @@ def test_no_history_is_cut_while_a_member_keeps_everything(server):
     assert cut.kept_ms == 2000 * YEAR_S
 
 
-def test_a_joined_node_serves_no_refs_before_it_has_heard_a_member(server, work, path, monkeypatch):
+def test_joined_node_serves_no_refs_until_it_learns_the_members_hidden_refs(
+    server, work, path, monkeypatch
+):
     member_has(server)
     work.commit("first")
     work.git("push", server.url(path), "HEAD:refs/internal/fix")

@@ -157,7 +157,7 @@ def test_a_commit_whose_encoding_does_not_fit_its_author_is_copied_as_it_is(clie
 
 
 @pytest.mark.parametrize("kind", ObjectFormat)
-def test_the_empty_tree_can_be_read_everywhere_but_no_ref_may_need_it(client, path, kind):
+def test_empty_tree_is_always_readable_but_cannot_be_tagged_unless_stored(client, path, kind):
     empty, ada = kind.new_hash(b"tree 0\0").hexdigest(), repository_calls.ADA
     client.repositories.create(path, default_branch="main", object_format=kind.value)
     files = [FileAction("write", "d/ä b", b"1\n")]

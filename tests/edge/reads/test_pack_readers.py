@@ -5,7 +5,7 @@ from support.waiting import eventually
 from quorepo.rpc.edge.reads.pack_readers import Readers, readers_job
 
 
-def test_a_push_holds_its_revision_until_it_ends_and_a_watch_holds_none(
+def test_push_pins_its_revision_until_it_ends_and_a_watch_pins_none(
     api, client, work, path, monkeypatch
 ):
     node = api.under_test
@@ -37,7 +37,9 @@ def test_a_push_holds_its_revision_until_it_ends_and_a_watch_holds_none(
     assert node.core.tier.readers.applied_index
 
 
-def test_a_report_reads_the_state_only_after_a_change(api, work, path, monkeypatch):
+def test_report_of_active_readers_queries_the_state_only_after_a_change(
+    api, work, path, monkeypatch
+):
     node = api.under_test
     states = node.edge.replica.states
     readers = Readers(states, [])

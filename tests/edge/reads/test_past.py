@@ -144,7 +144,9 @@ def objects_in(clone):
 
 @pytest.mark.parametrize("options", ["", "--depth=1", "--filter=blob:none"])
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_clone_gets_what_a_force_push_took_back(repo, oids, tmp_path, version, options):
+def test_point_in_time_clone_gets_commits_removed_by_a_force_push(
+    repo, oids, tmp_path, version, options
+):
     settings = ["-c", f"protocol.version={version}", "-c", "transfer.bundleURI=true"]
     git(*settings, "clone", *options.split(), repo.url(repo.time_of(2, -1)), str(tmp_path / "c"))
     assert git("rev-parse", "HEAD", cwd=tmp_path / "c").stdout.strip() == oids[2]
@@ -153,7 +155,9 @@ def test_a_clone_gets_what_a_force_push_took_back(repo, oids, tmp_path, version,
         assert git(*settings, "show", "v1:file", cwd=tmp_path / "c").stdout == "a"
 
 
-def test_a_moment_sends_nothing_that_its_visible_refs_do_not_reach(repo, oids, tmp_path):
+def test_point_in_time_clone_gets_only_objects_reachable_from_its_visible_refs(
+    repo, oids, tmp_path
+):
     hidden = repo.set(HIDDEN, oids[1])
     repo.set(MAIN, oids[2])
     repo.set(MAIN, oids[1])
@@ -187,7 +191,7 @@ def test_every_revision_shows_the_refs_and_the_head_that_it_had(repo, client, oi
         assert str(then.revision) == revision
 
 
-def test_the_reading_calls_take_a_moment_also_page_by_page(repo, client, oids):
+def test_read_api_calls_accept_a_point_in_time_also_with_pagination(repo, client, oids):
     then = repo.at("1.1")
     assert [each.oid for each in client.commits.list(then, "main", page_size=1)] == oids[::-1]
     assert [ref.peeled_oid for ref in client.refs.list(then, page_size=1)] == ["", oids[0]]
@@ -197,7 +201,7 @@ def test_the_reading_calls_take_a_moment_also_page_by_page(repo, client, oids):
         client.repositories.checksum(then)
 
 
-def test_the_reading_commands_take_a_moment(repo, client, endpoint, oids, tmp_path):
+def test_read_cli_commands_accept_a_point_in_time(repo, client, endpoint, oids, tmp_path):
     def run(*words):
         result = cli.runner(tmp_path, endpoint)(*words, QUOREPO_TOKEN=TOKEN)
         assert result.exit_code == 0, (words, result.stderr, result.exception)
@@ -221,7 +225,7 @@ def test_the_reading_commands_take_a_moment(repo, client, endpoint, oids, tmp_pa
     assert re.search("past.open +(yes|true)", run("repo", "info", repo.path), re.IGNORECASE)
 
 
-def test_a_moment_takes_no_change(repo, client, work, oids):
+def test_point_in_time_path_is_read_only(repo, client, work, oids):
     before, then = client.repositories.get(repo.path), repo.at("1.1")
     assert "read-only" in work.git("push", repo.url("1.1"), "main:new", check=False).stderr
     for change in (
@@ -237,7 +241,7 @@ def test_a_moment_takes_no_change(repo, client, work, oids):
     assert client.repositories.get(repo.path) == before
 
 
-def test_a_moment_that_is_not_over_is_refused(repo):
+def test_malformed_or_future_point_in_time_is_refused(repo):
     assert "needs a zone" in repo.refusal("2020-01-31T14:00")
     assert "needs an hour and a zone" in repo.refusal("2020-01-31")
     mistyped = git("ls-remote", repo.url("1.1").replace(".git/at/", "/at/"), check=False)
@@ -248,7 +252,7 @@ def test_a_moment_that_is_not_over_is_refused(repo):
     assert "never existed" in repo.refusal("0.1")
 
 
-def test_a_moment_that_was_shown_gets_no_later_change(own, oids):
+def test_later_change_is_never_dated_before_a_point_in_time_already_served(own, oids):
     """Also when the clock of the next leader is behind."""
     own.node.core.ahead_ms += 60_000
     now = datetime.fromtimestamp(own.node.edge.base.clock.now_ms() / 1000, UTC)
@@ -259,7 +263,7 @@ def test_a_moment_that_was_shown_gets_no_later_change(own, oids):
     assert shown == own.refs("1.2")
 
 
-def test_the_requests_of_a_clone_share_the_work_despite_pushes(repo, oids, monkeypatch):
+def test_past_state_is_computed_once_despite_later_pushes(repo, oids, monkeypatch):
     calls, real = [], MomentHistory.past_state
     monkeypatch.setattr(MomentHistory, "past_state", lambda self: calls.append(1) or real(self))
     first = refs_of(repo.url("1.1"))
@@ -267,7 +271,7 @@ def test_the_requests_of_a_clone_share_the_work_despite_pushes(repo, oids, monke
     assert (refs_of(repo.url("1.1")), len(calls)) == (first, 1)
 
 
-def test_a_prune_refuses_the_moment_also_in_the_middle_of_a_clone(repo, tmp_path):
+def test_pruned_point_in_time_is_refused_even_to_an_existing_partial_clone(repo, tmp_path):
     clone = tmp_path / "lazy"
     git("clone", "--filter=blob:none", repo.url("1.1"), str(clone))
     repo.prune()
@@ -278,7 +282,7 @@ def test_a_prune_refuses_the_moment_also_in_the_middle_of_a_clone(repo, tmp_path
     assert refused.value.reason == "MOMENT_NOT_KEPT"
 
 
-def test_the_past_follows_the_repository_and_not_its_path(repo, api, client, work):
+def test_point_in_time_reads_follow_the_repository_and_not_its_path(repo, api, client, work):
     assert repo.oldest("2001-01-01T00:00Z", "did not exist yet") == "1.1"
     other, fork = Repo(api, client, work), unique("fork")
     early, late = repo.time_of(1), other.time_of(2)
@@ -294,7 +298,7 @@ def test_the_past_follows_the_repository_and_not_its_path(repo, api, client, wor
     assert other.oldest(late, "another repository had its path") == "1.2"
 
 
-def test_a_time_in_the_trash_is_refused(repo, client):
+def test_point_in_time_when_the_repository_was_deleted_is_refused(repo, client):
     deletion = client.repositories.delete(repo.path)
     assert "does not exist" in repo.refusal("1.1")
     client.repositories.undelete(deletion.repository_id)
@@ -302,7 +306,7 @@ def test_a_time_in_the_trash_is_refused(repo, client):
     assert "refs/tags/v1" in repo.refs("1.1")
 
 
-def test_a_cut_history_and_an_unrecorded_head_refuse_the_moment(own):
+def test_point_in_time_is_refused_if_history_was_truncated_or_head_not_recorded(own):
     own.refs("1.1")
     old_entry = own.node.edge.base.origins.new("admin").command()  # without `keeps_former`
     old_entry.set_head.repository_id = own.client.repositories.get(own.path).repository_id
@@ -317,7 +321,7 @@ def test_a_cut_history_and_an_unrecorded_head_refuse_the_moment(own):
         assert own.oldest(when, "its history was cut") == "1.4"
 
 
-def test_a_cut_does_not_make_a_quiet_repository_answer_for_a_lost_time(own):
+def test_time_lost_in_a_restore_stays_refused_after_history_truncation(own):
     lost = own.time_of(2, 1)
     begin_timeline(own.node)
     own.client.repositories.create("later")
@@ -325,7 +329,7 @@ def test_a_cut_does_not_make_a_quiet_repository_answer_for_a_lost_time(own):
     assert own.oldest(lost, "its history was cut") == "1.2"
 
 
-def test_what_a_restore_lost_is_refused(own, oids):
+def test_point_in_time_lost_in_a_restore_is_refused(own, oids):
     kept, lost = own.time_of(2), own.time_of(2, 1)
     begin_timeline(own.node)
     assert str(own.set(MAIN, oids[1])) == "2.3"
@@ -335,7 +339,9 @@ def test_what_a_restore_lost_is_refused(own, oids):
         assert "a restore or recovery lost it" in own.refusal(when)
 
 
-def test_the_past_is_for_writers_until_an_admin_opens_it(api, client, endpoint, repo):
+def test_past_states_are_readable_only_by_writers_until_an_admin_allows_readers(
+    api, client, endpoint, repo
+):
     reader, writer, admin = (add_user(api, role, repo.path) for role in ("read", "write", "admin"))
     assert "only writers may read" in repo.refusal("1.1", reader.token)
     assert refs_of(repo.url("1.1", writer.token))
@@ -360,7 +366,9 @@ def test_the_past_is_for_writers_until_an_admin_opens_it(api, client, endpoint, 
 
 
 @pytest.mark.parametrize("role", ["read", "write"])
-def test_a_running_read_ends_with_the_right_to_the_past(api, client, repo, monkeypatch, role):
+def test_running_point_in_time_read_is_aborted_when_its_permission_is_revoked(
+    api, client, repo, monkeypatch, role
+):
     user, real = add_user(api, role, repo.path), Past._then
     client.repositories.update(repo.path, past_open=role == "read")
 
@@ -377,7 +385,7 @@ def test_a_running_read_ends_with_the_right_to_the_past(api, client, repo, monke
     assert access.reading(api, repo.at("1.1"), user.token) == "PERMISSION_DENIED"
 
 
-def test_only_an_admin_of_everything_publishes_a_past(api, client, endpoint, repo, team):
+def test_only_a_global_admin_can_make_past_states_public(api, client, endpoint, repo, team):
     client.repositories.update(repo.path, past_open=True)
     grant(api, "@anyone", "read", f"{team}/")
     repo.path = client.repositories.rename(repo.path, f"{team}/app", allow_weaker=True).path
@@ -390,12 +398,12 @@ def test_only_an_admin_of_everything_publishes_a_past(api, client, endpoint, rep
     assert refs_of(anonymous) == refs_of(repo.url("1.1"))
 
 
-def test_a_browser_learns_what_the_address_is_for(api, repo):
+def test_browser_visit_to_a_point_in_time_url_shows_a_git_clone_hint(api, repo):
     assert "git clone" in Browser(api.under_test.address).get(f"/{repo.at('1.1')}").text
 
 
 @needs_openssh
-def test_lfs_files_and_archives_of_a_moment_come_over_http_and_ssh(tmp_path):
+def test_point_in_time_lfs_files_and_archives_are_served_over_http_and_ssh(tmp_path):
     with running_ssh(tmp_path) as ssh:
         writer, tree = with_key(ssh.keys["write"]), LfsTree(tmp_path / "work")
         tree.commit("old", {"a.bin": "old"})

@@ -86,9 +86,7 @@ def test_a_tag_is_peeled_once_and_not_for_every_revision(
     assert set(peeled) == {tags[3]}
 
 
-def test_a_table_of_another_repository_or_state_is_not_believed(
-    tmp_path: Path, work: WorkTree
-) -> None:
+def test_ref_table_file_of_another_repository_is_ignored(tmp_path: Path, work: WorkTree) -> None:
     data = tmp_path / "node" / "data"
     data.parent.mkdir()
     with running_edge(edge_config(data)) as server:

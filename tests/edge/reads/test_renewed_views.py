@@ -23,7 +23,7 @@ def many_branches(api: Api, work: WorkTree, path: str) -> str:
     return url
 
 
-def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
+def test_view_refresh_after_a_push_reads_only_the_new_pack_row_and_changed_ref(
     api: Api, work: WorkTree, path: str, many_branches: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, reads = api.under_test, api.under_test.edge.replica.reads

@@ -31,7 +31,7 @@ def test_packs_stay_open_from_one_push_to_the_next_however_many_there_are(
         assert opened()[:12] == before
 
 
-def test_packs_of_repositories_that_were_used_long_ago_close(
+def test_packs_of_least_recently_used_repositories_are_closed(
     tmp_path: Path, work: WorkTree, path: str
 ) -> None:
     """Each picture of a repository held its packs open: a node ran out of files."""
@@ -49,7 +49,7 @@ def test_packs_of_repositories_that_were_used_long_ago_close(
         assert first.refs[b"refs/heads/main"] in first.packs
 
 
-def test_a_pack_that_was_healed_is_read_again(tmp_path: Path, work: WorkTree, path: str) -> None:
+def test_repaired_pack_is_reopened(tmp_path: Path, work: WorkTree, path: str) -> None:
     """Readers of a repository that did not change kept to the damaged file that they had open."""
     with serving_api(tmp_path / "data") as api:
         reads = api.under_test.edge.replica.reads

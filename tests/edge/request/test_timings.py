@@ -93,7 +93,7 @@ def worker_taken(server):
 
 
 @pytest.mark.parametrize(("via", "answer"), [("http", YES), ("ssh", NO)])
-def test_a_push_tells_of_a_slow_callback_whether_or_not_it_is_refused(
+def test_push_timings_show_a_slow_callback_whether_or_not_it_is_refused(
     api, client, work, team, lines, via, answer
 ):
     server, path = api.under_test, f"{team}/app"
@@ -125,7 +125,7 @@ def test_a_push_tells_of_a_slow_callback_whether_or_not_it_is_refused(
     assert observed(api, "push", "commit") >= before_s[1] + DELAY_S
 
 
-def test_each_push_of_a_shared_job_is_told_of_its_wait_for_the_worker(
+def test_each_push_in_a_batch_reports_its_wait_for_the_worker(
     api, work, path, lines, tmp_path, monkeypatch
 ):
     server = api.under_test
@@ -149,7 +149,7 @@ def test_each_push_of_a_shared_job_is_told_of_its_wait_for_the_worker(
     assert observed(api, "push", "queue") >= 2 * DELAY_S
 
 
-def test_a_clone_tells_of_its_wait_for_a_worker(api, pushed, lines, tmp_path):
+def test_clone_timings_report_the_wait_for_a_worker(api, pushed, lines, tmp_path):
     with ThreadPoolExecutor() as threads, worker_taken(api.under_test) as job_waits:
         cloning = threads.submit(clone, api.under_test.url(pushed), tmp_path / "clone")
         job_waits()
@@ -175,7 +175,7 @@ def test_calls_and_lfs_transfers_have_phases(api, client, pushed, lines):
     lines(having="send", action="lfs_download")
 
 
-def test_a_call_tells_of_its_wait_for_a_place_at_the_workers():
+def test_api_call_counts_its_wait_for_a_worker_slot_as_queue_time():
     async def phases_while_waiting():
         phases, walks = Phases(), Slots(1)
         current_phases.set([phases])
@@ -193,7 +193,7 @@ def test_a_call_tells_of_its_wait_for_a_place_at_the_workers():
     assert asyncio.run(phases_while_waiting()) == ("queue", "other", 0)
 
 
-def test_a_watch_is_never_slow(api, caplog):
+def test_idle_watch_is_not_logged_as_slow(api, caplog):
     caplog.set_level(logging.INFO)
     request = event_pb2.WatchRequest()
     watch = api.events.Watch(request, metadata=(("authorization", f"Bearer {TOKEN}"),))
@@ -223,7 +223,9 @@ def read(action):
         ("lfs_download", {"wait": 100, "send": 600}, True),
     ],
 )
-def test_a_download_that_is_merely_long_has_no_line(caplog, action, seconds, is_slow):
+def test_slow_request_log_ignores_an_lfs_download_that_only_takes_long_to_send(
+    caplog, action, seconds, is_slow
+):
     caplog.set_level(logging.INFO)
     Timings(60, None).report(read(action), spent(**seconds), None)
     assert caplog.messages == ["slow request"] * is_slow
@@ -241,7 +243,7 @@ def test_slow_reads_do_not_flood_the_log(caplog):
     assert str(caplog.records[-1].fields["phases"]).startswith("queue:5.0000 other:0.")
 
 
-async def test_phases_may_overlap_and_an_endless_stream_holds_no_more_memory():
+async def test_phases_may_overlap_and_their_recorded_steps_are_bounded():
     phases = Phases()
     current_phases.set((phases,))
     first, second = Phase("work"), Phase("send")

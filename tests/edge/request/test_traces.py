@@ -82,7 +82,7 @@ def test_a_call_continues_a_trace_unless_its_traceparent_is_malformed(
     assert span.parent_span_id.hex() == (CALLER_ID if traceparent == TRACEPARENT else "")
 
 
-def test_a_fault_of_the_cluster_is_an_error_and_a_refusal_is_not(api, receiver, work, path):
+def test_span_status_is_error_for_a_cluster_fault_but_not_for_a_refusal(api, receiver, work, path):
     server = api.under_test
     work.git("ls-remote", server.url(path), check=False)
     assert receiver.request("fetch", path=path, outcome="refused").status.code == 0
@@ -96,7 +96,9 @@ def test_a_fault_of_the_cluster_is_an_error_and_a_refusal_is_not(api, receiver, 
 
 
 @pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
-async def test_the_standard_variables_apply_and_a_stop_sends_the_rest(protocol, monkeypatch):
+async def test_standard_otel_variables_apply_and_shutdown_flushes_pending_spans(
+    protocol, monkeypatch
+):
     monkeypatch.setattr("quorepo.rpc.edge.request.otlp._LAST_EXPORT_S", PATIENCE_S)
     with receiving(protocol) as receiver:
         chosen = {
@@ -118,7 +120,7 @@ async def test_the_standard_variables_apply_and_a_stop_sends_the_rest(protocol, 
     assert (resource["service.name"], resource["site"]) == ("git", "north")
 
 
-async def test_a_dead_receiver_and_a_wrong_header_make_one_line_without_the_secret(caplog):
+async def test_dead_collector_and_bad_header_log_one_warning_without_the_secret(caplog):
     problems = []
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -150,13 +152,13 @@ async def test_a_dead_receiver_and_a_wrong_header_make_one_line_without_the_secr
         ({"OTEL_BSP_MAX_QUEUE_SIZE": "-1"}, "refuses the OTEL_* variables"),
     ],
 )
-def test_variables_that_lead_to_no_traces(receiver, caplog, chosen, why):
+def test_disabling_or_invalid_otel_variables_turn_tracing_off(receiver, caplog, chosen, why):
     with variables(**receiver.variables | chosen):
         assert open_traces("n1", lambda: None) is None
     assert [why in record.fields["why"] for record in caplog.records] == [True] * bool(why)
 
 
-def test_an_edge_needs_the_extra_only_on_demand_and_then_names_it(receiver):
+def test_otel_extra_is_needed_only_with_tracing_on_and_a_warning_names_it(receiver):
     program = """if True:
         import os, sys
         sys.modules["opentelemetry"] = None

@@ -61,7 +61,7 @@ def test_the_files_are_those_of_a_local_archive(ssh, work, pushed, arguments):
     assert contents(ours.stdout) == contents(local.stdout)
 
 
-def test_a_zip_is_one(ssh, pushed):
+def test_zip_format_is_listed_and_gives_a_valid_zip(ssh, pushed):
     assert b"zip" in remote(ssh, pushed, "--list").stdout.split()
     packed = remote(ssh, pushed, "--format=zip", "main")
     with zipfile.ZipFile(io.BytesIO(packed.stdout)) as archive:
@@ -80,13 +80,13 @@ def test_a_zip_is_one(ssh, pushed):
         (("main", "src/../../z"), "../z"),
     ],
 )
-def test_what_is_not_there_is_named(ssh, pushed, arguments, words):
+def test_invalid_archive_request_is_refused_with_the_cause(ssh, pushed, arguments, words):
     refused = remote(ssh, pushed, *arguments)
     assert refused.returncode != 0
     assert words in refused.stderr.decode()
 
 
-def test_a_failure_after_the_first_bytes_is_named(ssh, pushed, monkeypatch):
+def test_failure_after_the_first_bytes_is_reported_to_the_client(ssh, pushed, monkeypatch):
     async def break_off(*_):
         yield b"the start"
         raise Unavailable("the disk has failed")
@@ -98,7 +98,7 @@ def test_a_failure_after_the_first_bytes_is_named(ssh, pushed, monkeypatch):
 
 
 @pytest.mark.parametrize("arguments", [("v2",), ("main", "src"), ("main:src",), ("main:",)])
-def test_attributes_hold_as_in_git(ssh, work, pushed, arguments):
+def test_gitattributes_apply_as_in_git_archive(ssh, work, pushed, arguments):
     files = {
         ".gitattributes": "src/a.txt export-ignore\nv export-subst\n",
         "src/.gitattributes": "deep export-ignore\nv eol=crlf\n",

@@ -35,7 +35,7 @@ def whole(target: Path) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_what_is_pushed_is_cloned_and_fetched(
+def test_push_clone_and_fetch_work(
     ssh: SshUnderTest, work: WorkTree, path: str, tmp_path: Path, version: str
 ) -> None:
     url, writer, reader = ssh.url(path), with_key(ssh.keys["write"]), ssh.keys["read"]
@@ -61,7 +61,7 @@ def test_what_is_pushed_is_cloned_and_fetched(
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_history_is_cut_off_and_made_longer(
+def test_shallow_clone_can_be_deepened_and_unshallowed(
     ssh: SshUnderTest, work: WorkTree, path: str, tmp_path: Path, version: str
 ) -> None:
     for number in range(12):
@@ -121,7 +121,7 @@ def test_a_refused_push_is_reported_as_over_http(
 
 
 @pytest.mark.parametrize(("size", "extra"), [(1, b""), (300_000, b""), (1, FLUSH)])
-def test_a_client_that_leaves_its_end_open_gets_its_report(
+def test_client_that_does_not_close_stdin_still_gets_its_push_report(
     ssh: SshUnderTest, work: WorkTree, path: str, size: int, extra: bytes
 ) -> None:
     """As libgit2, JGit and dulwich do after a pack; git itself closes its end."""
@@ -151,7 +151,7 @@ def impatient(tmp_path: Path) -> Iterator[SshUnderTest]:
         yield ssh
 
 
-def test_clients_that_leave_or_take_nothing_end_the_work_for_them(
+def test_fetch_is_aborted_if_the_client_disconnects_or_stops_reading(
     impatient: SshUnderTest, work: WorkTree, path: str
 ) -> None:
     ssh = impatient
@@ -179,7 +179,7 @@ def test_clients_that_leave_or_take_nothing_end_the_work_for_them(
 
 
 @pytest.mark.parametrize("depth", [b"", encode(b"deepen 1")])
-def test_a_refusal_ends_the_conversation(
+def test_refused_want_ends_the_session_during_negotiation(
     ssh: SshUnderTest, work: WorkTree, path: str, depth: bytes
 ) -> None:
     """In the middle of a negotiation, with the client's end open."""

@@ -49,7 +49,7 @@ def offered(ca_key=None, **settings):
     return dict(key.public_bytes(*form).decode().split() for key in keys)
 
 
-def test_each_new_ca_has_its_own_two_keys(tmp_path: Path) -> None:
+def test_each_new_ca_derives_its_own_ed25519_and_ecdsa_host_keys(tmp_path: Path) -> None:
     one, other = (offered(private(tmp_path / "ca", make_authority(NOW).key_pem)) for _ in range(2))
     assert list(one) == [ED25519, ECDSA]
     assert not one.items() & other.items()
@@ -77,7 +77,9 @@ def test_derived_keys_never_change_and_an_old_ca_gets_ecdsa_only_on_request(tmp_
     [(b"quorepo-bootstrap-1:" + b"A" * 43, [ED25519]), (make_bootstrap_secret(), [ED25519, ECDSA])],
     ids=["old", "new"],
 )
-def test_the_bootstrap_secret_gives_an_empty_node_its_clusters_types(tmp_path, secret, types):
+def test_bootstrap_secret_gives_a_new_node_the_host_key_types_of_its_cluster(
+    tmp_path, secret, types
+):
     authority = authority_of_secret(read_bootstrap_secret(private(tmp_path / "s", secret)), NOW)
     assert list(offered(private(tmp_path / "ca", authority.key_pem))) == types
 
@@ -97,7 +99,9 @@ def founded(folder: Path, release: str, **ssh):
 
 
 @pytest.mark.parametrize("release", ["0.8.0", "0.9.0", "now"])
-def test_the_offer_stays_when_only_the_pem_block_of_the_cas_key_is_kept(tmp_path, release):
+def test_host_keys_and_algorithms_are_unchanged_if_the_ca_key_is_stripped_to_its_pem(
+    tmp_path, release
+):
     config, authority = founded(tmp_path, release)
     tls = config.cluster.tls
 
@@ -119,7 +123,7 @@ def test_the_offer_stays_when_only_the_pem_block_of_the_cas_key_is_kept(tmp_path
     assert list(offered(private(tls.ca_key_file, own.key_pem))) == [ED25519]
 
 
-def test_health_compares_what_nodes_offer(tmp_path: Path) -> None:
+def test_health_reports_nodes_whose_host_keys_or_algorithms_differ(tmp_path: Path) -> None:
     key = key_pem(ec.generate_private_key(ec.SECP256R1()))
     plain, pasted = private(tmp_path / "a", key), private(tmp_path / "b", b"Our key:\n" + key)
     configs = {
@@ -147,7 +151,7 @@ def test_health_compares_what_nodes_offer(tmp_path: Path) -> None:
 
 
 @needs_openssh
-def test_the_keys_of_a_former_server_are_served(tmp_path: Path) -> None:
+def test_existing_openssh_host_key_files_are_served(tmp_path: Path) -> None:
     files = [keygen(tmp_path / kind, "-t", kind) for kind in ("rsa", "ecdsa", "ed25519")]
     private(tmp_path / "tokens.toml", b'admin = "a-token-of-sufficient-length"')
     config = edge_config(tmp_path / "data", ssh={"host_key_files": files})
@@ -157,7 +161,9 @@ def test_the_keys_of_a_former_server_are_served(tmp_path: Path) -> None:
 
 
 @needs_openssh
-def test_files_replace_the_derived_keys_unless_those_are_named(tmp_path: Path) -> None:
+def test_host_key_files_replace_derived_keys_unless_derived_host_keys_is_set(
+    tmp_path: Path,
+) -> None:
     ca_key = private(tmp_path / "ca", make_authority(NOW).key_pem)
     file = keygen(tmp_path / "key", "-ted25519")
     assert list(offered(ca_key, host_key_files=[file])) == [ED25519]
@@ -167,7 +173,7 @@ def test_files_replace_the_derived_keys_unless_those_are_named(tmp_path: Path) -
         offered(ca_key, host_key_files=[file], derived_host_keys=["ed25519"])
 
 
-def test_a_key_that_cannot_be_used_is_named(tmp_path: Path) -> None:
+def test_unusable_host_key_is_refused_with_the_cause(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot read ssh\.host_key_files .*none"):
         offered(host_key_files=[tmp_path / "none"])
     with pytest.raises(ConfigError, match=r"ssh\.host_key_files .* is open to other users"):
@@ -184,7 +190,7 @@ def test_a_key_that_cannot_be_used_is_named(tmp_path: Path) -> None:
 
 
 @needs_openssh
-def test_nobody_is_advised_to_replace_a_host_key(tmp_path: Path) -> None:
+def test_encrypted_or_public_key_file_gets_advice_that_keeps_the_host_key(tmp_path: Path) -> None:
     key = keygen(tmp_path / "key", "-ted25519", "-N", "a passphrase")
     with pytest.raises(ConfigError, match="is encrypted; remove the passphrase"):
         offered(host_key_files=[key])
@@ -192,7 +198,7 @@ def test_nobody_is_advised_to_replace_a_host_key(tmp_path: Path) -> None:
         offered(host_key_files=[private(key, key.with_suffix(".pub").read_bytes())])
 
 
-def test_ssh_without_any_key_is_refused_with_the_file(tmp_path: Path) -> None:
+def test_ssh_config_without_a_host_key_is_refused_with_the_missing_setting(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"listen\.ssh needs ssh\.host_key_file"):
         edge_config(tmp_path / "data", ssh={})
     with pytest.raises(ValueError, match=r"derived_host_keys needs cluster\.tls\.ca_key_file"):

@@ -65,7 +65,7 @@ def statuses(answers):
     return [int(answer.split()[1]) for answer in answers]
 
 
-def test_a_file_goes_there_and_back(ssh, path):
+def test_uploaded_file_can_be_downloaded(ssh, path):
     path += " with spaces"
     verify = ask(f"verify-object {FILE}", SIZE)
     told = session(ssh, "write", path, "upload", batch(), verify, put(), verify, batch())
@@ -75,7 +75,7 @@ def test_a_file_goes_there_and_back(ssh, path):
     assert got == [f"status 200\n{SIZE}\n|{CONTENT.decode()}"]
 
 
-def test_bad_requests_get_their_reason_and_the_session_goes_on(ssh, path):
+def test_bad_request_gets_an_error_message_and_the_session_continues(ssh, path):
     requests = {
         "limits.lfs_file_bytes_max": batch(size=1_000_001),
         "is not an LFS id": batch(name="../x"),
@@ -98,7 +98,7 @@ def test_bad_requests_get_their_reason_and_the_session_goes_on(ssh, path):
     assert b"neither a download" in run(ssh, "write", f"git-lfs-transfer {path} delete").stderr
 
 
-def test_rights_hold_for_each_request_and_an_id_opens_no_other_repository(ssh, path):
+def test_each_request_is_authorized_and_an_oid_gives_no_access_to_other_repositories(ssh, path):
     session(ssh, "write", path, "upload", batch(), put())
     changes = batch(), put(), ask("lock", "path=a"), ask("unlock 1"), ask("list-lock")
     assert statuses(session(ssh, "read", path, "upload", *changes)) == [403] * 5
@@ -125,7 +125,7 @@ def test_locks_have_one_owner_and_come_in_pages(ssh, path):
     assert "quorepo lfs unlock" in told[2]
 
 
-def test_the_token_of_authenticate_is_for_one_operation(ssh, path):
+def test_git_lfs_authenticate_token_is_valid_for_one_operation(ssh, path):
     def authenticated(role, operation):
         told = json.loads(run(ssh, role, f"git-lfs-authenticate {path} {operation}").stdout)
         assert told["href"] == f"{ssh.server.edge.config.advertise.http_url}/{path}.git/info/lfs"

@@ -26,7 +26,7 @@ def script(path, text):
     path.chmod(0o755)
 
 
-def test_a_hook_before_the_push_may_take_its_time(ssh, work, path, tmp_path):
+def test_slow_pre_push_hook_does_not_hit_the_idle_timeout(ssh, work, path, tmp_path):
     hooks = tmp_path / "hooks"
     hooks.mkdir()
     script(hooks / "pre-push", f"sleep {3 * IDLE_S}")
@@ -37,7 +37,7 @@ def test_a_hook_before_the_push_may_take_its_time(ssh, work, path, tmp_path):
 
 
 @pytest.mark.parametrize("options", [(), ("--push-option=ci.skip",)])
-def test_counting_and_compressing_may_too(ssh, work, path, tmp_path, options):
+def test_slow_pack_objects_does_not_hit_the_idle_timeout(ssh, work, path, tmp_path, options):
     """git is silent between the names of the refs and the first byte of the pack."""
     programs = tmp_path / "programs"
     programs.mkdir()
@@ -53,7 +53,9 @@ def test_counting_and_compressing_may_too(ssh, work, path, tmp_path, options):
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_fetch_may_be_busy_between_two_requests(ssh, work, path, tmp_path, version):
+def test_fetch_that_pauses_between_requests_does_not_hit_the_idle_timeout(
+    ssh, work, path, tmp_path, version
+):
     """git lists the refs of its alternates after it has got the server's."""
     oid = work.commit("first")
     work.git("push", "-q", ssh.server.url(path), "main")
@@ -67,7 +69,7 @@ def test_a_fetch_may_be_busy_between_two_requests(ssh, work, path, tmp_path, ver
     assert refs_of(str(tmp_path / "clone"))["refs/heads/main"] == oid
 
 
-def test_an_abandoned_fetch_is_ended(ssh, work, path, monkeypatch):
+def test_abandoned_fetch_times_out(ssh, work, path, monkeypatch):
     monkeypatch.setattr("quorepo.rpc.edge.ssh.ssh_client._PAUSE_S_MAX", IDLE_S)
     work.commit("first")
     work.git("push", "-q", ssh.server.url(path), "main")

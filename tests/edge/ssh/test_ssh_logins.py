@@ -26,7 +26,7 @@ def run(ssh: SshUnderTest, key: Path, *command: str) -> subprocess.CompletedProc
     )  # fmt: skip
 
 
-def test_a_key_decides_what_its_user_may_do(ssh: SshUnderTest, work: WorkTree, path: str) -> None:
+def test_key_gets_the_permissions_of_its_user(ssh: SshUnderTest, work: WorkTree, path: str) -> None:
     work.commit("first")
     push = ("push", "--quiet", ssh.url(path), "main")
     refused = work.git(*push, check=False, environment=with_key(ssh.keys["read"]))
@@ -35,7 +35,7 @@ def test_a_key_decides_what_its_user_may_do(ssh: SshUnderTest, work: WorkTree, p
     git("ls-remote", ssh.url(path), environment=with_key(ssh.keys["read"]))
 
 
-def test_nobody_gets_in_without_a_key_of_a_user(ssh: SshUnderTest, tmp_path: Path) -> None:
+def test_unknown_key_is_refused_and_counted(ssh: SshUnderTest, tmp_path: Path) -> None:
     outsider = tmp_path / "outsider"
     make_key(outsider)
     before = ssh.logins("refused")
@@ -45,7 +45,7 @@ def test_nobody_gets_in_without_a_key_of_a_user(ssh: SshUnderTest, tmp_path: Pat
     eventually(lambda: ssh.logins("refused") == before + 1, what="it is counted")
 
 
-def test_a_public_key_that_is_shown_first_lends_no_rights(
+def test_offering_the_admins_public_key_first_grants_no_admin_rights(
     ssh: SshUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     """The admin's public key is no secret: who offers it and signs with his own is himself."""
@@ -67,7 +67,7 @@ def test_a_public_key_that_is_shown_first_lends_no_rights(
         (("git-upload-what 'team/repo'",), 128, "is neither a fetch nor a push of git"),
     ],
 )
-def test_nothing_but_git_is_served(
+def test_non_git_commands_are_refused(
     ssh: SshUnderTest, command: tuple[str, ...], status: int, said: str
 ) -> None:
     ended = run(ssh, ssh.keys["write"], *command)
@@ -83,7 +83,7 @@ def test_no_port_is_forwarded(ssh: SshUnderTest) -> None:
     assert b"forwarding failed" in ended.stderr
 
 
-def test_errors_are_told_in_the_protocol(ssh: SshUnderTest) -> None:
+def test_errors_reach_git_as_remote_errors(ssh: SshUnderTest) -> None:
     environment = with_key(ssh.keys["read"])
     missing = git("ls-remote", ssh.url("no/such"), check=False, environment=environment)
     assert "remote error: repository 'no/such' does not exist (logged in as '" in missing.stderr
@@ -108,7 +108,7 @@ def small(request, tmp_path_factory):
         ("127.0.0.2", b"SSH-2.0-x\r\n", False),
     ],
 )
-def test_idle_connections_are_bounded_and_keep_nobody_out(
+def test_idle_connections_are_limited_and_do_not_block_logins(
     small, tmp_path, monkeypatch, source, greeting, is_old
 ):
     """Neither a new client, nor a person who came first and is still at the prompt."""
@@ -139,7 +139,7 @@ def test_idle_connections_are_bounded_and_keep_nobody_out(
     eventually(lambda: small.logins("refused") - refused == 4, what="the others have left")
 
 
-def test_as_many_may_log_in_at_once_as_the_configuration_says(tmp_path: Path) -> None:
+def test_logins_max_connections_can_log_in_concurrently(tmp_path: Path) -> None:
     """A CI farm connects all at once, and asyncssh has a lower limit of its own."""
     with running_ssh(tmp_path, logins_max=150) as ssh, contextlib.ExitStack() as stack:
         for _ in range(150):

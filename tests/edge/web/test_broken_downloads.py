@@ -170,7 +170,7 @@ def test_damage_after_the_check_is_never_sent(stored):
 
 
 @pytest.mark.parametrize("size", [100_000, 1_000_000])
-def test_an_entry_that_is_another_object_is_not_sent(api, work, path, monkeypatch, size):
+def test_blob_whose_content_does_not_match_its_oid_is_not_sent(api, work, path, monkeypatch, size):
     """zlib's checksum covers neither the index nor the base of a delta."""
     stored, real = Stored(api.under_test, work, path, "blob", size), PackSet.get_at
 
@@ -183,7 +183,7 @@ def test_an_entry_that_is_another_object_is_not_sent(api, work, path, monkeypatc
     assert take_unreadable(stored.layout)
 
 
-def test_a_file_is_hashed_once_and_only_for_a_body(stored, hashed):
+def test_file_is_hashed_once_and_not_for_head_304_or_416_responses(stored, hashed):
     tag = stored.get("HEAD").headers["ETag"]
     assert stored.get(If_None_Match=tag).status == 304
     assert stored.get(Range=f"bytes={LARGE_BYTES}-").status == 416
@@ -214,13 +214,13 @@ def test_the_lfs_protocols_url_gives_curl_no_damaged_byte(api, work, path, size)
     assert curl(f"http://{stored.server.address}{stored.raw}")[0] != 0
 
 
-def test_git_lfs_waits_for_no_check(api, work, path, hashed):
+def test_git_lfs_download_skips_server_side_hashing(api, work, path, hashed):
     stored = Stored(api.under_test, work, path, "lfs")
     assert Lfs(api.under_test.address, path).download(stored.content) == stored.content
     assert hashed == []
 
 
-def test_the_next_request_continues_the_check_of_an_impatient_client(stored, hashed, monkeypatch):
+def test_next_request_resumes_the_hash_check_of_a_disconnected_client(stored, hashed, monkeypatch):
     """Otherwise a client with a timeout would never get a huge file."""
     is_stuck, has_left, counting = threading.Event(), threading.Event(), checked_files._hashed
 
@@ -255,7 +255,7 @@ def test_wget_does_not_join_a_damaged_archive_with_a_repaired_one(api, work, pat
 
 
 @pytest.mark.parametrize("page", STREAMS)
-def test_a_stream_cannot_be_resumed(api, work, path, page):
+def test_range_request_for_a_generated_stream_is_refused(api, work, path, page):
     Stored(api.under_test, work, path, "lfs", size=9)
     url = f"http://{api.under_test.address}/{path}.git/{page}"
 
@@ -279,7 +279,7 @@ def nginx_before(api, folder, without=()):
 
 
 @pytest.mark.parametrize("way", ["direct", "shipped nginx", "default nginx"])
-def test_only_answers_with_a_length_go_over_http_1_0(api, work, path, tmp_path, way):
+def test_http_1_0_gets_only_responses_with_a_content_length(api, work, path, tmp_path, way):
     stored = Stored(api.under_test, work, path, "lfs", size=300_000)
     # curl would offer only HTTP/1.0 in the handshake.
     options = [] if way == "default nginx" else ["--http1.0", "--no-alpn"]
@@ -306,7 +306,7 @@ def test_only_answers_with_a_length_go_over_http_1_0(api, work, path, tmp_path, 
             assert curl(f"{base}/{path}.git/{STREAMS[0]}", "--http1.1")[0] == 0
 
 
-def test_a_cut_archive_fails_behind_nginx(api, work, path, tmp_path):
+def test_truncated_archive_download_fails_behind_nginx(api, work, path, tmp_path):
     Stored(api.under_test, work, path, "lfs").flip()
     with nginx_before(api, tmp_path) as base:
         url = f"{base}/{path}.git/archive/main.tar"

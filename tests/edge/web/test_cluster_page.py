@@ -78,6 +78,6 @@ def test_many_tabs_ask_the_other_nodes_once(api, monkeypatch):
         ("install the newer quorepo on all nodes", []),
     ],
 )  # fmt: skip
-def test_a_command_is_marked_without_the_words_around_it(step, commands):
+def test_advice_text_is_split_into_prose_and_commands(step, commands):
     pieces = prose_and_commands(step)
     assert (pieces[1::2], "".join(pieces)) == (commands, step)

@@ -172,7 +172,7 @@ def test_each_kind_of_file_has_a_page(get, file, shown):
     assert get(f"blame/main/{quote(file, safe='/?=')}").status in (200, 303)
 
 
-def test_a_huge_folder_has_pages(get):
+def test_huge_folder_is_paginated(get):
     first, second = get("tree/main/many"), get("tree/main/many?page=2")
     assert "/team/shop.git/tree/main/many?page=2" in first.links()
     assert [page.text.count("/blob/main/many/") for page in (first, second)] == [1000, 1]
@@ -206,7 +206,9 @@ def test_a_missing_file_leads_back_to_its_repository(get):
     assert (shown.status, "/team/shop.git/" in shown.links()) == (404, True)
 
 
-def test_slow_outsiders_shut_out_neither_users_nor_other_addresses(api, work, path, monkeypatch):
+def test_slow_anonymous_clients_block_neither_users_nor_other_addresses(
+    api, work, path, monkeypatch
+):
     server, held, proceed = api.under_test, threading.Semaphore(0), Future()
     proceed.set_running_or_notify_cancel()
     work.commit("first", {"a": "a"})
@@ -255,7 +257,7 @@ def test_blame_names_the_commit_of_each_line(get, commits):
         *("commit/%s.patch", "compare/%s..main.diff"),
     ],
 )
-def test_only_a_writer_sees_a_commit_that_was_pushed_away(api, get, commits, url):
+def test_only_a_writer_sees_a_commit_removed_by_a_force_push(api, get, commits, url):
     writer = Browser(api.under_test.address).sign_in(TOKEN)
     assert writer.get(f"/team/shop.git/{url % commits[2]}").status == 200
     assert get(url % commits[2], headers={"If-None-Match": "*"}).status == 404
@@ -284,7 +286,7 @@ def test_the_lfs_page_lists_the_files_of_the_revision_and_the_locks(api, get):
         ("kinds/huge", "text/plain; charset=utf-8"),
     ],
 )
-def test_a_raw_file_can_run_nothing_and_has_an_etag(get, file, kind):
+def test_raw_file_is_sandboxed_and_has_an_etag(get, file, kind):
     raw, head = get(f"raw/main/{file}"), get(f"raw/main/{file}", method="HEAD")
     assert raw.body == os.fsencode(FILES[file])
     for name in ("Content-Type", "Content-Length", "ETag"):
@@ -308,7 +310,7 @@ def test_an_archive_has_one_folder_and_the_content_of_lfs_files(get, kind):
 
 
 @pytest.mark.parametrize("url", ["raw/main/art/logo.png", "raw/main/kinds/picture"])
-def test_a_raw_file_takes_a_range(get, url):
+def test_raw_file_supports_range_requests(get, url):
     whole, size = get(url).headers, len(PICTURE)
     for asked, start, stop in (("9-300000", 9, 300_001), ("-5", size - 5, size), ("0-", 0, size)):
         part = get(url, headers={"Range": f"bytes={asked}", "If-Range": whole["ETag"]})
@@ -319,7 +321,7 @@ def test_a_raw_file_takes_a_range(get, url):
     assert get(url, headers={"Range": "bytes=1-", "If-Range": '"other"'}).body == PICTURE
 
 
-def test_a_search_spells_out_bytes_that_are_not_utf8(get):
+def test_search_escapes_bytes_that_are_not_utf8(get):
     assert "<mark>caf</mark>\\xe9" in get("search?q=caf").text
 
 
@@ -339,7 +341,7 @@ def test_the_front_page_finds_a_readme_in_githubs_order(api, get, work, path):
         assert f"/{path}.git/blob/main/{folder}next.md" in get(f"/{path}.git/").links()
 
 
-def test_links_of_a_readme_start_at_its_symbolic_link(api, get, work, path):
+def test_links_in_a_symlinked_readme_are_relative_to_the_symlink(api, get, work, path):
     os.symlink("docs/index.md", work.path / "README.md")
     work.commit("one", {"docs/index.md": "[a](docs/foo.md) ![b](docs/i.png) [c](LICENSE)"})
     work.git("push", api.under_test.url(path), "main")
@@ -387,7 +389,7 @@ def test_paths_lead_through_submodules_and_symbolic_links(api, get, commits, wor
         assert get(root + missing).status == 404
 
 
-def test_a_raw_file_in_a_submodule_needs_the_right_to_read_that(api, commits, work, path):
+def test_raw_file_in_a_submodule_requires_read_access_to_the_submodule(api, commits, work, path):
     (work.path / "shop").mkdir()
     work.git("update-index", "--add", "--cacheinfo", f"160000,{commits[0]},shop")
     url = f"http://{api.under_test.address}/team/shop"
@@ -411,7 +413,7 @@ def test_only_a_picture_is_served_in_place_of_its_symbolic_link(api, get, work, 
     assert {name: get(f"/{path}.git/raw/main/{name}").text for name in kept} == kept
 
 
-def test_every_choice_of_a_revision_leads_to_a_page(api, get, work, path):
+def test_every_entry_of_the_revision_picker_leads_to_a_page(api, get, work, path):
     work.git("tag", "without", work.commit("one", {"src/old": "old"}))
     work.commit("two", {"src/new/file": "new"})
     work.git("tag", "folder", "main:src")
@@ -460,7 +462,7 @@ def test_a_patch_that_would_lack_a_file_is_refused(get, commits):
     assert (refused.status, "exceeds api.diff_file_bytes_max" in refused.text) == (413, True)
 
 
-def test_pointers_are_given_on_request(get):
+def test_lfs_false_returns_pointers_instead_of_content(get):
     assert get("raw/main/art/logo.png?lfs=false").body == pointer(PICTURE)
     assert pointer(PICTURE) in get("archive/main.tar?lfs=false").body
 

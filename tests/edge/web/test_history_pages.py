@@ -110,7 +110,7 @@ def link(shown: Shown, part: str) -> str:
     return next(url for url in shown.links() if part in url)
 
 
-def test_the_history_has_pages_and_follows_a_path(site):
+def test_history_is_paginated_and_can_follow_a_path_across_renames(site):
     first = site.get("commits")
     second = site.get(link(first, "page=2"))
     assert listed(first) + listed(second) == site.git("rev-list", "main")
@@ -134,7 +134,7 @@ def test_the_history_has_pages_and_follows_a_path(site):
         ("topic/n", "main~2"),
     ],
 )
-def test_a_url_names_the_commit_that_git_would(site, text, revision):
+def test_revision_in_a_url_resolves_as_in_git_rev_parse(site, text, revision):
     assert listed(site.get(f"commits/{text}"))[0] == site.git("rev-parse", revision)[0]
 
 
@@ -152,7 +152,7 @@ def test_a_walk_that_takes_too_long_ends_with_a_message(api, site, monkeypatch):
     assert "api.read_timeout_s" in told
 
 
-def test_a_text_that_two_refs_split_differently_is_refused_and_no_link_has_it(site):
+def test_ambiguous_ref_and_path_split_is_refused_and_links_use_full_ref_names(site):
     assert "write the full name" in words(site.get("commits/topic/one", 400)).lower()
     assert listed(site.get("branches?q=topic")) == ["refs/heads/topic/one"]
     assert listed(site.get("branches?q=merged")) == ["refs/heads/merged"]
@@ -179,7 +179,7 @@ def test_a_commit_shows_each_kind_of_change(site):
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_a_diff_has_the_colours_of_the_whole_files(api, site, work, path, end):
+def test_diff_is_highlighted_in_the_context_of_the_whole_file(api, site, work, path, end):
     start = '"""\n' + "if <b>\n" * 9 + '"""\n'
     for last in ("pass", f"raise\n# {'x' * 3000}"):
         work.commit("change", {"a.py": f"{start}{last}\n".replace("\n", end).encode()})
@@ -218,7 +218,7 @@ def test_a_merge_is_compared_with_either_parent(site):
     assert "1 file changed +1 m +1" in words(site.get(link(shown, "parent=2")))
 
 
-def test_a_huge_commit_is_cut_and_links_to_the_rest(site):
+def test_huge_commit_is_truncated_and_links_to_the_rest(site):
     shown = site.get("commit/huge")
     assert len(shown.body) < 500_000
     for note in (
@@ -247,7 +247,7 @@ def test_a_comparison_begins_at_the_merge_base_unless_it_has_two_dots(site):
     assert "Nothing to compare" in words(site.get("compare/main...HEAD"))
 
 
-def test_branches_and_tags_have_an_order_pages_and_a_filter(site):
+def test_branch_and_tag_lists_are_sorted_paginated_and_filterable(site):
     first = site.get("branches")
     names = listed(first) + listed(site.get(link(first, "page=2")))
     assert names[0] == "main"
@@ -260,7 +260,7 @@ def test_branches_and_tags_have_an_order_pages_and_a_filter(site):
     assert "key Points to a file" in words(tags)
 
 
-def test_a_search_finds_lines_and_names_and_says_why_it_cannot(site):
+def test_search_finds_lines_and_file_names_and_explains_a_bad_regex(site):
     def found(query: str) -> list[str]:
         urls = site.get(f"search?{query}").links()
         return [url.partition("/blob/")[2] for url in urls if "/blob/" in url]
@@ -300,7 +300,7 @@ def test_the_ref_log_marks_forced_updates_and_deletions(api, site):
         "ref-log?ref=%3Cb%3E%FF",
     ],
 )
-def test_names_and_messages_stay_text(site, target):
+def test_ref_names_and_commit_messages_are_html_escaped(site, target):
     text = site.get(target).body.decode()
     assert re.search(r"&gt;\\xff", text)
     assert not re.search("<img src=x|<b>|\"'&", text)

@@ -65,12 +65,12 @@ def hits(page) -> list[str]:
     ("lines", "expected"),
     [("2", [2]), ("4-2", [2, 3, 4]), ("L8-L99", [8, 9]), ("0", []), ("2-x", []), ("10", [])],
 )
-def test_code_and_blame_mark_a_line_or_a_range(get, lines, expected):
+def test_lines_parameter_highlights_a_line_or_range_in_blob_and_blame(get, lines, expected):
     for route in ("blob", "blame"):
         assert list(marked(get(f"{route}/main/a.txt?lines={lines}"))) == expected
 
 
-def test_a_second_number_makes_a_range_and_a_third_starts_again(get):
+def test_clicking_a_second_line_number_selects_a_range_and_a_third_resets_it(get):
     url, seen = "blob/main/a.txt", []
     for number in (5, 3, 8):
         url = urljoin(url, get(url).link(str(number)))
@@ -78,7 +78,7 @@ def test_a_second_number_makes_a_range_and_a_third_starts_again(get):
     assert seen == [[5], [3, 4, 5], [8]]
 
 
-def test_marks_open_a_documents_source_which_stays_when_they_are_cleared(get):
+def test_line_link_shows_markdown_source_which_stays_after_clearing_the_selection(get):
     page = get("blob/main/README.md?lines=3")
     assert marked(page) == {3: "text"}
     cleared = get(page.link("Clear"))
@@ -92,7 +92,7 @@ def test_a_long_parameter_is_not_repeated_on_each_line(get):
 
 
 @pytest.mark.parametrize("name", LARGE)
-def test_a_hit_late_in_a_large_file_opens_its_line(get, name):
+def test_search_hit_late_in_a_large_file_opens_its_line(get, name):
     [hit] = hits(get(f"search?q=needle&path=large/{name}"))
     page = get(hit)
     assert marked(page) == {LARGE[name].split("\n").index("needle") + 1: "needle"}
@@ -100,19 +100,19 @@ def test_a_hit_late_in_a_large_file_opens_its_line(get, name):
 
 
 @pytest.mark.parametrize(("name", "line"), [("many", 25_001), ("huge", 1)])
-def test_a_part_stays_when_its_marks_are_cleared(get, name, line):
+def test_clearing_the_selection_stays_on_the_same_part_of_a_large_file(get, name, line):
     page = get(get(f"blob/main/large/{name}?lines={line}").link("Clear"))
     assert (line in numbers(get(page.link("Permalink"))), marked(page)) == (True, {})
 
 
-def test_a_hit_late_in_a_long_line_opens_all_of_it(get):
+def test_search_hit_late_in_a_long_line_shows_the_whole_line(get):
     first, *_, last = hits(get("search?q=late&path=long"))
     assert (marked(get(first)), marked(get(last))) == ({1: LONG}, {30: LONG})
     assert "truncated" not in get(first).text
     assert marked(get("blame/main/long/later?lines=2-3")) == {2: LONG, 3: LONG}
 
 
-def test_a_marked_line_has_a_limit_too(get):
+def test_huge_selected_line_is_still_truncated(get):
     page = get("blob/main/large/huge?lines=1")
     assert len(marked(page)[1]) == file_texts._SHOWN_BYTES_MAX
     assert "lines 1 to 1. The longest lines are truncated. See the whole file." in page.words()
@@ -127,7 +127,7 @@ def test_a_huge_file_links_to_its_first_part(get):
     assert numbers(get(get("blob/main/large/huge").link("Show the first part"))) == [1]
 
 
-def test_blame_shows_a_late_line_too(get):
+def test_blame_shows_a_selected_line_late_in_a_large_file(get):
     page = get(get("blob/main/large/many?lines=25001").link("Blame"))
     assert marked(page) == {25_001: "needle"}
 
@@ -145,7 +145,7 @@ def test_a_line_beyond_the_end_shows_the_start_and_says_so(get):
     assert (numbers(page)[0], "Not in this part of the file" in page.text) == (1, True)
 
 
-def test_a_hit_in_an_lfs_pointer_opens_the_pointer(get):
+def test_search_hit_in_an_lfs_pointer_opens_the_pointer(get):
     assert marked(get("blob/main/notes.txt?lines=1")) == {1: "stored in LFS"}
     pages = [get(hit) for hit in hits(get("search?q=^size&in=regex"))]
     assert [marked(page) for page in pages] == [{3: f"size {len(one)}"} for one in (PICTURE, NOTES)]
@@ -174,7 +174,7 @@ def test_a_search_names_a_missing_folder(get):
             assert (page.status, words in page.text) == (404, True)
 
 
-def test_a_name_may_have_a_wildcard(get):
+def test_file_name_search_supports_wildcards(get):
     def found(words):
         urls = get(f"search?in=names&q={words}").links()
         return [url.partition("/blob/main/")[2] for url in urls if "/blob/" in url]
@@ -183,7 +183,7 @@ def test_a_name_may_have_a_wildcard(get):
     assert found("[id]*") == found("docs/*.md") == ["docs/%5Bid%5D.md"]
 
 
-def test_the_tabs_keep_no_revision_that_leads_nowhere(get):
+def test_tab_links_drop_an_invalid_revision(get):
     for url in ("search?q=a&rev=typo", "branches?rev=../../other"):
         assert get(url).link("Code") == ROOT
 

@@ -118,14 +118,14 @@ def test_a_comparison_shows_what_gits_merge_changes(site, monkeypatch, branch, s
         site.get(url)
 
 
-def test_a_merged_file_has_colours_and_its_own_page_of_the_diff(site):
+def test_merge_preview_file_is_highlighted_also_on_its_own_diff_page(site):
     for query in ("", "?file=0", "?w=1&context=20"):
         shown = site.get(f"main...renamed{query}")
         added = re.search('id="f0-R22".*', shown.text)[0]
         assert re.search('smuggled.*<span class="[^"]+">True', added)
 
 
-def test_viewing_stores_nothing(site):
+def test_viewing_a_merge_preview_stores_no_objects(site):
     def stored() -> set:
         return {*site.data.rglob("*.pack"), *site.data.glob("tmp/merge-*")}
 
@@ -145,7 +145,7 @@ def test_an_ordinary_branch_gets_no_warning(site):
     assert "A merge would change no file" in site.get("main...same").text
 
 
-def test_a_file_that_only_the_merge_has_links_to_its_version_in_the_base(site):
+def test_file_version_that_exists_only_in_the_merge_links_to_the_base_version(site):
     assert "View old file" in site.get("main...renamed").text
 
 
@@ -175,7 +175,7 @@ def test_a_page_says_if_its_trial_merge_differs_from_the_previous_pages(site, mo
     assert "you may miss files" in site.get(following).text
 
 
-def test_a_merge_over_its_budget_is_announced(site, monkeypatch):
+def test_merge_preview_that_exceeds_its_limits_says_so(site, monkeypatch):
     shown = site.get("large...large-end")
     assert files_of(shown) == ["large"]
     assert "exceeded its limits" in shown.text
@@ -188,7 +188,7 @@ def test_a_merge_over_its_budget_is_announced(site, monkeypatch):
     assert "its warnings are missing" in site.get("main...two-cases").text
 
 
-def test_git_skips_the_warnings_of_downloads(site, tmp_path):
+def test_git_apply_and_am_ignore_the_warnings_in_downloaded_patches(site, tmp_path):
     work, file = site.work, tmp_path / "download"
     work.git("checkout", "--detach", work.git("merge-base", "main", "conflicting").stdout.strip())
     file.write_bytes(site.get("main...conflicting.diff").body)

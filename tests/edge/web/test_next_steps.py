@@ -26,7 +26,9 @@ def offered(shown) -> list[str]:
     return [url for url in shown.links() if f'rel="nofollow" href="{url}"' in shown.text]
 
 
-def test_every_step_of_an_error_page_works_for_its_reader(api, outsider, admin, work, path):
+def test_every_link_suggested_by_an_error_page_works_for_that_user(
+    api, outsider, admin, work, path
+):
     work.commit("one", {"dir/a": "a"})
     work.git("push", api.under_test.url(path), "main")
     reader = outsider.sign_in(add_user(api, "read", path).token)
@@ -49,17 +51,17 @@ def test_every_step_of_an_error_page_works_for_its_reader(api, outsider, admin, 
             assert found.status == 200, (target, url)
 
 
-def test_no_step_leads_to_another_site(admin):
+def test_error_page_never_links_to_another_site(admin):
     shown = admin.get("//example.com/a.git/issues")
     assert not [url for url in shown.links() if url.startswith("//")]
 
 
-def test_a_slash_after_a_page_of_the_site_is_dropped(admin):
+def test_trailing_slash_on_a_site_page_is_redirected_away(admin):
     assert admin.get("/-/sign-in/?next=/a").headers["Location"] == "/-/sign-in?next=/a"
     assert admin.get("/-/cluster/").headers["Location"] == "/-/cluster"
 
 
-def test_only_a_user_who_may_create_a_repository_is_told_to(api, outsider):
+def test_user_who_cannot_create_repositories_is_told_to_ask_an_admin(api, outsider):
     shown = outsider.sign_in(add_user(api).token).get("/").words()
     assert ("Ask an admin" in shown, "repo create" in shown) == (True, False)
 
@@ -104,7 +106,9 @@ def test_only_a_wrong_credential_counts_as_an_error(api, outsider, path):
     assert counted() == before + 1
 
 
-def test_the_ref_log_finds_a_tag_and_prints_ids_that_open(api, admin, work, path, monkeypatch):
+def test_ref_log_finds_tags_and_links_only_to_objects_that_exist(
+    api, admin, work, path, monkeypatch
+):
     url = api.under_test.url(path)
     work.commit("one", {"a": "a"})
     work.git("tag", "key", "main:a")

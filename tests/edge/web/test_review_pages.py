@@ -91,7 +91,7 @@ def test_a_search_result_opens_its_line(get, push, work):
     assert ['id="L2"' in get(link).text for link in links] == [True] * 3
 
 
-def test_the_usual_readmes_win(get, push, work):
+def test_preferred_readme_file_name_is_chosen_over_other_variants(get, push, work):
     best = {"a": "README.rst", "b": "README.txt", "c": "readme", "d": "readme.md"}
     files = {f"{folder}/{name}": "the best" for folder, name in best.items()}
     files |= {f"{folder}/README.Debian": "other" for folder in best}
@@ -107,7 +107,9 @@ def blamed(page) -> list[str]:
 
 
 @pytest.mark.parametrize("padding", [0, 3000], ids=["small", "large"])
-def test_only_the_pages_blame_skips_the_listed_commits(client, get, push, work, path, padding):
+def test_blame_ignore_revs_applies_to_the_web_page_but_not_the_api(
+    client, get, push, work, path, padding
+):
     old = "import zlib\nimport abc\n\ncall(first,second)\nname='%s'\n"
     new = 'import abc\nimport zlib\n\ncall(\n  first,\n  second\n)\nname = "two"\n####\n'
     first = work.commit("one", {"a": old % "one" + "x=1\n" * padding})
@@ -128,7 +130,7 @@ def test_only_the_pages_blame_skips_the_listed_commits(client, get, push, work, 
     assert [hunk.commit.oid for hunk in hunks for _ in range(hunk.line_count)] == by_git
 
 
-def test_blame_works_without_a_usable_list(get, push, work):
+def test_blame_works_if_the_ignore_revs_path_is_not_a_file(get, push, work):
     first = work.commit("one", {"a": "a\n", f"{IGNORE_FILE}/file": "x"})
     push()
     page = get("blame/main/a")
@@ -176,7 +178,9 @@ def test_the_first_page_of_a_diff_lists_all_files(get, push, work, target):
 
 
 @pytest.mark.parametrize(("limit", "value"), [("_LISTED_MAX", 3), ("_LISTED_BYTES_MAX", 2)])
-def test_a_list_of_files_says_where_it_ends(get, push, work, monkeypatch, limit, value):
+def test_truncated_file_list_says_so_and_links_to_the_rest(
+    get, push, work, monkeypatch, limit, value
+):
     monkeypatch.setattr(history_pages, "_FILES_MAX", 1)
     monkeypatch.setattr(diff_pages, limit, value)
     work.commit("one", dict.fromkeys("abcde", "text\n"))

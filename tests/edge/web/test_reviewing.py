@@ -98,7 +98,7 @@ def test_a_fork_names_its_source_as_long_as_that_exists(site):
     assert "Forked from" not in words(site.admin.get("/second.git/branches"))
 
 
-def test_the_form_and_patches_take_a_fork(site):
+def test_compare_form_and_patch_download_accept_a_fork_as_head(site):
     asked = site.admin.get(f"/team/app.git/compare?base=main&head={FORK}:fix")
     assert "2 files changed" in words(site.admin.get(asked.headers["Location"]))
     assert "3 files changed" in words(site.admin.get(COMPARISON.replace("...", "..")))
@@ -113,7 +113,7 @@ def test_the_form_and_patches_take_a_fork(site):
 
 
 @pytest.mark.parametrize("ending", ["", ".diff"])
-def test_a_reader_of_one_side_learns_nothing_of_the_other(site, ending):
+def test_reader_of_only_the_fork_or_only_the_source_learns_nothing_of_the_other(site, ending):
     assert site.admin.get(COMPARISON + ending).status == 200  # fills the caches
     for own, other in (("team/app", FORK), (FORK, "team/app")):
         reader, _ = site.reader_of(own)
@@ -173,7 +173,7 @@ def push_notes(site, work: WorkTree, path: str, files: dict[str, bytes]) -> None
     work.git("push", "--force", site.edge.url(path), "main", "refs/notes/commits")
 
 
-def test_a_commit_shows_its_notes_from_any_depth_and_cuts_long_ones(site, tmp_path):
+def test_commit_page_shows_git_notes_at_any_fanout_and_truncates_long_ones(site, tmp_path):
     work = WorkTree(tmp_path / "work")
     flat, deep, long, huge, none = (work.commit(str(number)) for number in range(5))
     notes = {
@@ -198,7 +198,7 @@ def test_a_commit_shows_its_notes_from_any_depth_and_cuts_long_ones(site, tmp_pa
         assert follow(site.admin, page(oid), "View the full notes").body == notes[oid]
 
 
-def test_the_manuals_recipe_records_results_that_others_cannot_forge(site, tmp_path):
+def test_documented_git_notes_recipe_records_ci_results_that_others_cannot_forge(site, tmp_path):
     fork(site.api, "team/app", "team/tested")
     ci, other = (add_user(site.api, "write", "team/tested") for _ in range(2))
     rule = rule_pb2.Rule(

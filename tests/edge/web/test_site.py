@@ -100,7 +100,7 @@ def test_git_reaches_a_repository_that_is_named_like_a_page(api, admin, work, na
     assert admin.get(f"/{name}.git/").status == 200
 
 
-def test_programs_get_their_old_answers(outsider, public):
+def test_non_browser_clients_get_their_usual_statuses_instead_of_web_pages(outsider, public):
     for target, status in {
         "/healthz": 200,
         "/metrics": 404,
@@ -138,7 +138,7 @@ def test_a_link_without_dot_git_redirects_unless_it_is_ambiguous(api, outsider, 
     assert admin.get(f"/{public}/raw/main").headers["Location"] == f"/{public}/raw/main.git/"
 
 
-def test_a_download_without_dot_git_is_served_in_place(api, outsider, work, public):
+def test_download_url_without_dot_git_is_served_without_a_redirect(api, outsider, work, public):
     work.commit("first", {"a b.svg": "<svg/>"})
     work.git("push", api.under_test.url(public), "main", "main:main.patch")
     for below in ("raw/main/a%20b.svg?download=1", "archive/main.tar", "commit/main.patch"):
@@ -149,7 +149,7 @@ def test_a_download_without_dot_git_is_served_in_place(api, outsider, work, publ
 
 
 @pytest.mark.parametrize("below", [".git/raw/main/f", "/archive/main.zip", "/commit/main.patch"])
-def test_java_is_asked_for_its_password_although_it_accepts_html(outsider, path, below):
+def test_java_client_gets_401_although_it_accepts_html(outsider, path, below):
     java = {"Accept": "text/html, image/gif, image/jpeg, *; q=.2, */*; q=.2"}
     assert outsider.get(f"/{path}{below}", java).status == 401
 
@@ -172,13 +172,13 @@ def test_a_private_repository_looks_like_a_missing_one(api, outsider, team):
     assert outsider.get(f"/{team}/a.git/").headers["Location"] == f"/-/sign-in?next=/{team}/a.git/"
 
 
-def test_a_route_may_need_more_than_reading(api, outsider, admin, public):
+def test_route_that_requires_write_access_refuses_readers(api, outsider, admin, public):
     reader = Browser(outsider.address).sign_in(add_user(api).token)
     target = f"/{public}.git/writers"
     assert [each.get(target).status for each in (outsider, reader, admin)] == [303, 403, 200]
 
 
-def test_programs_are_challenged_and_private_files_are_marked(api, outsider, path):
+def test_non_browser_clients_get_401_and_private_downloads_are_not_cacheable(api, outsider, path):
     create(api, path)
     target = f"/{path}.git/stream"
     for headers in (CURL, {"Authorization": "Bearer wrong"}):
@@ -200,7 +200,7 @@ def test_pages_and_refusals_are_audited(api, client, path):
     assert found == {(reader.user, ""), (other.user, "PERMISSION_DENIED")}
 
 
-def test_a_page_allows_no_script_and_its_styles_are_kept_for_ever(outsider):
+def test_page_csp_allows_no_script_and_stylesheet_is_cached_as_immutable(outsider):
     page, head = outsider.get("/"), outsider.get("/", method="HEAD")
     assert (head.status, head.body) == (200, b"")
     assert page.headers["Content-Security-Policy"].startswith("default-src 'none'; style-src")
@@ -212,7 +212,7 @@ def test_a_page_allows_no_script_and_its_styles_are_kept_for_ever(outsider):
     assert "Disallow: /*.git/\n" in outsider.get("/robots.txt", CURL).text
 
 
-def test_an_error_page_names_its_cause_and_no_more(api, admin, public, monkeypatch):
+def test_error_page_names_its_cause_but_hides_internal_details(api, admin, public, monkeypatch):
     shown = admin.get(f"/{public}.git/broken")
     assert (shown.status, "see its log" in shown.text, "secret" in shown.text) == (500, True, False)
     monkeypatch.setattr(api.under_test.core, "has_leader", False)
@@ -234,7 +234,9 @@ def test_a_long_search_continues_on_the_next_page(api, admin, team, monkeypatch)
     assert listed(admin.get(first.links()[-1])) == [f"{team}/wanted"]
 
 
-def test_the_list_has_pages_a_search_and_only_what_the_visitor_reads(api, outsider, admin, team):
+def test_repository_list_is_paginated_searchable_and_shows_only_readable_repositories(
+    api, outsider, admin, team
+):
     paths = [f"{team}/r{number:02}" for number in range(53)]
     for path in (*paths, f"{team}/gone", f"{team}/<b>&"):
         create(api, path)
@@ -250,7 +252,9 @@ def test_the_list_has_pages_a_search_and_only_what_the_visitor_reads(api, outsid
     assert listed(outsider.sign_in(user.token).get(f"/{team}/?q=r5")) == [paths[50], paths[52]]
 
 
-def test_a_flood_of_outsiders_is_refused_and_others_are_served(api, outsider, admin, public):
+def test_flood_of_anonymous_requests_is_refused_while_users_are_served(
+    api, outsider, admin, public
+):
     with concurrent.futures.ThreadPoolExecutor(40) as pool:
         flood = [pool.submit(outsider.get, f"/{public}.git/held") for _ in range(40)]
         try:
@@ -263,7 +267,7 @@ def test_a_flood_of_outsiders_is_refused_and_others_are_served(api, outsider, ad
     assert outsider.get(f"/{public}.git/echo").status == 200
 
 
-def test_a_client_that_is_gone_is_no_error(admin, public, caplog):
+def test_client_disconnect_is_not_logged_as_an_error(admin, public, caplog):
     caplog.set_level("INFO")
     with pytest.raises(ConnectionError):
         admin.get(f"/{public}.git/left")
@@ -282,7 +286,7 @@ def test_pages_can_be_turned_off(tmp_path):
         assert browser.get("/x.git", {"Host": "[::"}).status == 404
 
 
-def test_text_shows_what_would_be_unseen():
+def test_control_characters_and_invalid_utf8_are_shown_escaped():
     assert text.text("é\n\u202e\x1b".encode() + b"\xff") == r"é\x0a\u202e\x1b\xff"
     assert text.lines(b"a\r\n\tb\r") == "a\n\tb\\x0d"
     assert text.age(2**62) == text.date(-(2**62)) == "unknown date"

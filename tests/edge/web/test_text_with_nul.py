@@ -58,14 +58,14 @@ def link(markup, label):
 
 
 @pytest.mark.parametrize("name", sorted(FILES.keys() - {"converted.js", "padded.js"}))
-def test_a_diff_and_a_files_page_show_the_text(get, name):
+def test_diff_and_blob_pages_show_a_source_file_with_nul_as_text(get, name):
     diff = part_of(get("commit/main"), name)
     assert "+run(evil)" in words(diff)
     assert "Binary file" not in diff
     assert "run(evil)" in words(get(f"blob/main/{name}"))
 
 
-def test_such_a_diff_has_colours_and_marks_and_shows_the_nul(get):
+def test_diff_of_a_file_with_nul_is_highlighted_and_shows_the_nul(get):
     page = get("compare/main~1...main")
     assert "U+0000" in part_of(page, "nul.js")
     for mark in ("<mark>evil</mark>", "t-comment", "UTF-16"):
@@ -73,19 +73,19 @@ def test_such_a_diff_has_colours_and_marks_and_shows_the_nul(get):
     assert "U+0000" in get("blame/main/nul.js")
 
 
-def test_a_new_encoding_is_a_change_whose_bytes_can_be_seen(get):
+def test_encoding_only_change_is_labelled_and_links_to_the_bytes(get):
     diff = part_of(get("commit/main"), "converted.js")
     assert "UTF-8 → UTF-16" in diff
     assert "Only the encoding changed" in diff
     assert "rU+0000uU+0000n" in words(get(link(diff, "Show its bytes")))
 
 
-def test_any_other_binary_file_is_shown_as_text_on_request(get):
+def test_other_binary_files_are_shown_as_text_on_request(get):
     for page in (part_of(get("commit/main"), "padded.js"), get("blob/main/padded.js")):
         assert "Binary file" in page
         assert "evil" not in page
         assert "run(evil)" in words(get(link(page, "Show as text")))
 
 
-def test_a_patch_stays_gits(get, work):
+def test_downloaded_diff_is_identical_to_git_diff(get, work):
     assert get("commit/main.diff") == work.git("diff", "--full-index", "main~", "main").stdout

@@ -84,7 +84,7 @@ def visit(browser: Browser, page: str, revision: str, path: str = "team/app"):
     return browser.get(f"/{path}.git/{page.format(quote(revision))}")
 
 
-def test_every_page_that_takes_a_revision_is_listed():
+def test_every_page_that_takes_a_revision_is_covered_by_these_tests():
     listed = {"/" + page.partition("/")[0].partition("?")[0] for page in PAGES}
     assert all_pages() - listed == {"/", "/branches", "/tags", "/ref-log", "/cluster"}
 
@@ -106,14 +106,14 @@ def test_a_reader_cannot_tell_an_unreachable_object_from_a_missing_one(site, pag
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_a_hidden_ref_has_no_name_for_readers_and_writers(site, page):
+def test_hidden_ref_name_gives_404_to_readers_and_writers(site, page):
     for name in ("private/x", "heads/private/x", "refs/heads/private/x", "private/x~0"):
         assert visit(site.admin, page, name).status == 200
         assert [visit(one, page, name).status for one in (site.reader, site.writer)] == [404, 404]
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_a_writer_sees_old_commits_but_none_of_a_forks_source(site, page):
+def test_writer_sees_unreachable_commits_but_not_those_of_a_forks_source(site, page):
     for oid in (site.ids["deleted"], site.ids["forced"]):
         assert visit(site.writer, page, oid).status == 200
         assert visit(site.writer, page, oid[:10]).status == 200
@@ -122,7 +122,7 @@ def test_a_writer_sees_old_commits_but_none_of_a_forks_source(site, page):
     assert visit(site.writer, page, site.side, "team/fork").status == 200
 
 
-def test_a_worker_gives_the_same_answers_for_a_long_history(site, monkeypatch):
+def test_reachability_check_in_a_worker_gives_the_same_result_for_a_long_history(site, monkeypatch):
     monkeypatch.setattr(forks, "_STEPS_MAX", 0)
     site.work.git("reset", "--hard", site.main)
     below = site.work.commit("below")

@@ -33,7 +33,7 @@ def files_of(shown) -> list[str]:
 
 
 @pytest.mark.parametrize("is_in_fork", [False, True])
-def test_the_pages_of_a_comparison_keep_their_commits_and_name_a_moved_branch(
+def test_later_pages_of_a_comparison_keep_their_commits_and_note_a_moved_branch(
     api, admin, push, work, path, monkeypatch, is_in_fork
 ):
     monkeypatch.setattr(history_pages, "_FILES_MAX", 2)
@@ -107,7 +107,7 @@ def test_the_tabs_keep_the_reviewed_branch(admin, push, work, path, page):
     assert admin.get(f"/{path}.git/{page}").link("Search").endswith("search?rev=fix")
 
 
-def test_the_form_keeps_two_dots_and_a_mistyped_name(admin, push, work, path):
+def test_compare_form_keeps_the_two_dot_mode_and_a_mistyped_name(admin, push, work, path):
     work.commit("root")
     push()
     asked = admin.get(f"/{path}.git/compare?base=main&head=mian&direct=1").headers["Location"]
@@ -189,7 +189,7 @@ def test_the_raw_diff_has_the_change_that_no_page_shows(api, admin, push, work, 
         assert "new20000" in admin.get(alone.link("See the raw diff")).text
 
 
-def test_a_line_reads_alike_on_all_pages(admin, push, work, path):
+def test_right_to_left_text_is_isolated_the_same_way_on_all_pages(admin, push, work, path):
     expected = {"deploy": "<bdi>אב</bdi> 10 <bdi>גד</bdi>", "README": "<bdi>אב 10 גד</bdi>"}
     work.commit("add", dict.fromkeys(expected, "אב 10 גד x=1\n"))
     push()

@@ -107,7 +107,7 @@ def until(question):
     return answer
 
 
-def test_a_backlog_outlasts_its_node_and_delays_nobody(
+def test_backlog_survives_a_dispatcher_restart_and_delays_no_other_webhook(
     api, client, team, receiver, push, monkeypatch
 ):
     monkeypatch.setattr(outbox, "_WAITING_MAX", 2)
@@ -130,7 +130,7 @@ def test_a_backlog_outlasts_its_node_and_delays_nobody(
     assert {each.id for each in receiver.wait(1, 307)} == {taken[0].id} == {failing.id}
 
 
-def test_a_refused_event_holds_its_repository_until_a_skip(
+def test_refused_event_blocks_later_events_of_its_repository_until_skipped(
     api, client, team, receiver, push, monkeypatch
 ):
     folder = f"{team}/"
@@ -170,7 +170,7 @@ def add(endpoint):
         ("webhooks.pages", "erased", Unavailable),
     ],
 )
-def test_a_passing_fault_repeats_no_acknowledged_event(
+def test_transient_fault_does_not_resend_acknowledged_events(
     api, client, team, receiver, push, monkeypatch, part, call, error
 ):
     folder, faults = f"{team}/", []
@@ -256,7 +256,7 @@ def test_a_leader_that_is_cut_off_stops_sending(api, client, team, receiver, pus
         until(lambda: not is_paused())
 
 
-def test_each_ref_option_counts_and_a_replacement_keeps_what_it_does_not_name(
+def test_repeated_ref_options_all_apply_and_replace_keeps_unspecified_settings(
     api, client, team, receiver, push, work, add
 ):
     folder, options = f"{team}/", "--ref main --ref heads/d* --event push --event repository"
@@ -281,7 +281,7 @@ def test_each_ref_option_counts_and_a_replacement_keeps_what_it_does_not_name(
     assert "needs URL and --secret-file" in add(folder, receiver.url).output
 
 
-def test_likely_mistakes_are_warned_of(client, team, receiver, push, add):
+def test_likely_misconfigurations_get_a_warning(client, team, receiver, push, add):
     push(path := f"{team}/app", "main")
     expected = {
         "main,dev": "use 'main' and 'dev'",
@@ -304,12 +304,12 @@ def test_likely_mistakes_are_warned_of(client, team, receiver, push, add):
 
 
 @pytest.mark.parametrize("read", [read_secret, mirror._authorization, import_export._read])
-def test_a_byte_order_mark_is_no_part_of_a_secret(tmp_path, read):
+def test_byte_order_mark_is_stripped_from_a_secret_file(tmp_path, read):
     (file := tmp_path / "secret").write_bytes(b"\xef\xbb\xbfBearer abc\r\n")
     assert read(str(file)) == "Bearer abc"
 
 
-def test_a_closed_port_is_named(client, team):
+def test_ping_to_a_closed_port_reports_connection_refused(client, team):
     with socket.socket() as unheard:
         unheard.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unheard.getsockname()[1]}/"
@@ -318,7 +318,7 @@ def test_a_closed_port_is_named(client, team):
 
 
 @pytest.mark.parametrize("others_wait", [False, True])
-def test_the_next_node_goes_on_inside_a_push_unless_it_repeats_an_earlier_one(
+def test_new_leader_resumes_mid_push_unless_it_must_replay_an_earlier_push(
     api, client, team, receiver, push, work, others_wait
 ):
     folder, refused = f"{team}/", {"refs/heads/waits", "refs/heads/b3"}
@@ -337,7 +337,9 @@ def test_the_next_node_goes_on_inside_a_push_unless_it_repeats_an_earlier_one(
         assert names(receiver.wait(3 + len(expected))[3:]) == expected
 
 
-def test_events_outlast_a_rename_and_a_deletion(api, client, team, receiver, push):
+def test_events_are_still_delivered_after_a_rename_and_a_deletion(
+    api, client, team, receiver, push
+):
     client.webhooks.add(f"{team}/in/", receiver.url, secret=SECRET, events=["push", "repository"])
     push(f"{team}/in/app", "inside")
     key = client.repositories.get(f"{team}/in/app").repository_id
@@ -352,7 +354,7 @@ def test_events_outlast_a_rename_and_a_deletion(api, client, team, receiver, pus
     assert {(each["id"], each["node_id"]) for each in repositories} == {(int(key[-13:], 16), key)}
 
 
-def test_a_ban_below_a_webhooks_folder_hides_the_events_there(
+def test_no_webhooks_rule_on_a_subfolder_suppresses_its_events(
     api, client, endpoint, team, receiver, push
 ):
     with quorepo.Client(endpoint, token=add_user(api, "admin", f"{team}/").token) as own:
@@ -366,7 +368,7 @@ def test_a_ban_below_a_webhooks_folder_hides_the_events_there(
     assert names(receiver.requests) == ["allowed"]
 
 
-def test_a_move_to_another_tenant_keeps_earlier_pushes_and_shows_nothing_later(
+def test_after_a_move_to_another_tenant_only_earlier_pushes_are_delivered(
     api, endpoint, team, receiver, push
 ):
     create(api, old := f"{team}/own/app")
@@ -416,7 +418,9 @@ def test_a_tenants_slow_deliveries_are_bounded_and_delay_no_other_tenant(
     assert seen == (["quick"], 2)
 
 
-def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, receiver, push):
+def test_webhook_stops_when_its_owners_grant_is_revoked(
+    api, client, endpoint, team, receiver, push
+):
     create(api, f"{team}/app")
     owner = add_user(api, "admin", f"{team}/")
     with quorepo.Client(endpoint, token=owner.token) as own:
@@ -446,7 +450,9 @@ def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, rece
         until(lambda: not edge.webhooks.dispatch.stuck)
 
 
-def test_a_deletion_uncovers_no_event(api, client, endpoint, team, receiver, push):
+def test_deleting_a_repository_does_not_expose_its_events_to_a_denied_webhook_owner(
+    api, client, endpoint, team, receiver, push
+):
     folder, owner = f"{team}/", add_user(api, "admin", f"{team}/")
     create(api, shut := f"{team}/shut")
     grant(api, owner.user, "none", shut)
@@ -463,7 +469,7 @@ def test_a_deletion_uncovers_no_event(api, client, endpoint, team, receiver, pus
         assert not own.webhooks.deliveries(folder, roots)
 
 
-def test_a_skip_holds_for_no_other_webhook_of_the_same_id(
+def test_skip_does_not_apply_to_another_webhook_with_the_same_id(
     api, client, endpoint, team, receiver, push, monkeypatch
 ):
     """The id follows from the request id, which is free again once the log has forgotten it."""
@@ -487,7 +493,7 @@ def test_a_skip_holds_for_no_other_webhook_of_the_same_id(
         assert names(receiver.wait(1)) == ["main"]
 
 
-def test_a_new_url_and_secret_keep_the_backlog_and_no_query_is_shown(
+def test_new_url_and_secret_keep_the_backlog_and_the_query_string_is_never_shown(
     api, client, team, receiver, push, caplog
 ):
     caplog.set_level(logging.DEBUG)
@@ -527,7 +533,7 @@ def test_by_default_only_public_https_is_called(tmp_path, receiver):
     assert not receiver.requests
 
 
-def test_hidden_refs_are_not_told(api, client, team, receiver, push, work):
+def test_hidden_refs_appear_in_no_event(api, client, team, receiver, push, work):
     path = f"{team}/app"
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, events=["push", "repository"])
     push(path, "main")
@@ -549,7 +555,9 @@ def test_hidden_refs_are_not_told(api, client, team, receiver, push, work):
     assert [word for word in ("hidden/", "unseen", unseen) if word in repr(told)] == []
 
 
-def test_a_superseded_site_sends_nothing(api, client, team, receiver, push, monkeypatch):
+def test_cluster_superseded_by_a_failover_sends_no_webhooks(
+    api, client, team, receiver, push, monkeypatch
+):
     edge = api.under_test.edge
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
     push(f"{team}/app", "late")
@@ -596,7 +604,7 @@ def test_each_ref_of_an_import_or_a_transaction_arrives_once(
         assert {each.body["head_commit"]["id"] for each in own} == {head}
 
 
-def test_a_mirrors_changes_and_a_fork_are_told(api, client, team, receiver, work, tmp_path):
+def test_mirror_updates_and_forks_produce_events(api, client, team, receiver, work, tmp_path):
     head = work.commit("first")
     bare_clone(work.path, tmp_path / "served" / "app.git")
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, events=["push", "repository"])
@@ -619,7 +627,9 @@ def test_a_mirrors_changes_and_a_fork_are_told(api, client, team, receiver, work
     assert (told("app")[0], told("fork")) == ("created", ["created"])
 
 
-def test_a_repository_outside_any_folder_has_a_slash_for_tekton(api, client, team, receiver, push):
+def test_full_name_of_a_top_level_repository_has_a_leading_slash_for_tekton(
+    api, client, team, receiver, push
+):
     create(api, team)
     client.webhooks.add(team, receiver.url, secret=SECRET)
     push(team, "main")
@@ -627,7 +637,7 @@ def test_a_repository_outside_any_folder_has_a_slash_for_tekton(api, client, tea
         assert receiver.wait(1)[0].body["repository"]["full_name"].split("/") == ["", team]
 
 
-def test_the_root_lists_and_removes_all_webhooks(api, client, endpoint, team, receiver, push):
+def test_global_admin_lists_and_removes_all_webhooks(api, client, endpoint, team, receiver, push):
     key = create(api, f"{team}/gone")
     create(api, f"{team}/app")
     paths = [f"{team}/gone", "/", f"{team}/", f"{team}/app"]
@@ -651,7 +661,7 @@ def test_the_root_lists_and_removes_all_webhooks(api, client, endpoint, team, re
     assert key not in repr([row[1] for row in rows(api, "policies")])
 
 
-def test_a_deletion_that_ends_the_owners_grant_is_no_finding(
+def test_repository_deletion_that_removes_the_owners_grant_is_no_webhook_problem(
     api, client, endpoint, team, receiver, monkeypatch
 ):
     create(api, path := f"{team}/app")
@@ -667,7 +677,7 @@ def test_a_deletion_that_ends_the_owners_grant_is_no_finding(
     )
 
 
-def test_a_purge_takes_the_webhook_the_listed_refs_and_the_waiting_ones(
+def test_purge_erases_the_repositorys_webhook_and_its_past_and_pending_deliveries(
     api, client, team, receiver, push
 ):
     folder, key = f"{team}/", create(api, path := f"{team}/app")
@@ -688,7 +698,9 @@ def test_a_purge_takes_the_webhook_the_listed_refs_and_the_waiting_ones(
     assert set(names(receiver.wait(2))) == {"erased-sent"}
 
 
-def test_the_commands_of_the_page(api, client, endpoint, receiver, push, tmp_path):
+def test_commands_in_the_webhook_documentation_work(
+    api, client, endpoint, receiver, push, tmp_path
+):
     environment = ENVIRONMENT | {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
     environment["PATH"] += f":{Path(sys.executable).parent}"
     adding, mending, replacing, removing = re.findall(r"(?s)```sh\n(.*?)```", PAGE.read_text())
@@ -716,7 +728,7 @@ def test_the_commands_of_the_page(api, client, endpoint, receiver, push, tmp_pat
     assert not list(client.webhooks.list())
 
 
-def test_a_purge_of_unread_events_is_reported(api, client, team, receiver, push):
+def test_purge_of_undelivered_events_is_reported_as_lost(api, client, team, receiver, push):
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
     key = create(api, f"{team}/app")
     push(f"{team}/app", "erased")
@@ -750,7 +762,7 @@ def test_every_timestamp_is_rfc_3339(api, client, team, receiver, work, tmp_path
 
 
 @pytest.mark.usefixtures("receiver")
-def test_a_receiver_gets_the_pause_that_it_asks_for(api, client, team, push, tmp_path):
+def test_receivers_retry_after_is_honored(api, client, team, push, tmp_path):
     times = []
     with backend(tmp_path) as busy, delivering(api):
         busy.instead = lambda it: (
@@ -763,7 +775,7 @@ def test_a_receiver_gets_the_pause_that_it_asks_for(api, client, team, push, tmp
 
 
 # This test stays last: it moves the log's clock of the file's edge ahead.
-def test_a_regular_cut_waits_and_a_forced_one_is_reported(
+def test_scheduled_history_truncation_keeps_pending_events_and_a_forced_one_loses_them(
     api, client, team, receiver, push, monkeypatch
 ):
     """Keep it last: the time of the log never goes back."""

@@ -100,7 +100,9 @@ def pass_others(api, calls):
     eventually(lambda: len(api.under_test.edge.access.guard._rechecks.held.keys_of) == len(calls))
 
 
-def test_watchers_sleep_through_unrelated_changes_and_get_their_own(api, team, watch, spy):
+def test_idle_watchers_do_no_work_for_unrelated_changes_and_get_their_own_events(
+    api, team, watch, spy
+):
     create(api, path := f"{team}/app")
     user = add_user(api, "read", f"{team}/")
     calls = [watch(user.token, repository=path), watch(user.token), watch(mint(api, f"{team}/"))]
@@ -126,7 +128,9 @@ def test_an_idle_watcher_gets_the_events_of_a_new_group(api, client, team, watch
 
 
 @pytest.mark.parametrize("error", [Unavailable("no leader"), ValueError("a bug")])
-def test_watchers_miss_nothing_while_the_feed_fails(api, team, watch, monkeypatch, caplog, error):
+def test_watchers_miss_no_event_while_the_shared_event_feed_fails(
+    api, team, watch, monkeypatch, caplog, error
+):
     async def fail(stream, *arguments, **options):
         await skim(stream, *arguments, **options)
         raise error
@@ -143,7 +147,7 @@ def test_watchers_miss_nothing_while_the_feed_fails(api, team, watch, monkeypatc
     assert events(call)[0].path == f"{team}/after"
 
 
-async def test_a_crowd_of_watches_opens_slowly_while_it_arrives_and_lets_other_users_pass():
+async def test_burst_of_watches_from_one_user_is_throttled_without_blocking_others():
     admission, crowd = WatchAdmission(), []
     for _ in range(120):
         crowd.append(asyncio.create_task(admission.wait("ada")))
@@ -157,7 +161,7 @@ async def test_a_crowd_of_watches_opens_slowly_while_it_arrives_and_lets_other_u
     await admission.wait("ada")
 
 
-def test_a_reconnect_never_follows_another_repository(api, client, team):
+def test_reconnected_watch_stays_with_its_repository_when_the_path_is_reused(api, client, team):
     async def disconnect():
         for ctx in list(api.under_test.edge.access.guard.contexts):
             ctx.end(Unavailable("this node is stopping", next_step="resume"))
@@ -181,7 +185,9 @@ def test_a_resumed_watch_does_not_learn_a_path_that_it_may_not_read(api, client,
     assert "hidden" not in f"{caught.value.details()} {caught.value.trailing_metadata()}"
 
 
-def test_idle_watchers_end_with_their_rights(api, client, team, watch, monkeypatch):
+def test_idle_watch_ends_when_its_access_is_revoked_or_expires(
+    api, client, team, watch, monkeypatch
+):
     create(api, path := f"{team}/app")
     users = [add_user(api, "read", f"{team}/") for _ in range(4)]
     tokens = [
@@ -211,7 +217,9 @@ def test_idle_watchers_end_with_their_rights(api, client, team, watch, monkeypat
 
 
 @pytest.mark.parametrize("source", ["file", "group"])
-def test_an_idle_watcher_ends_with_its_files_or_groups_right(api, client, team, watch, source):
+def test_idle_watch_ends_when_its_file_user_or_group_grant_is_removed(
+    api, client, team, watch, source
+):
     create(api, path := f"{team}/app")
     file = api.under_test.edge.base.users_file
     before = file.users
@@ -233,7 +241,7 @@ def test_an_idle_watcher_ends_with_its_files_or_groups_right(api, client, team, 
     assert caught.value.code().name in ("NOT_FOUND", "UNAUTHENTICATED")
 
 
-def test_a_path_narrows_the_audit_and_a_watch_from_the_beginning(
+def test_path_filter_limits_the_log_entries_read_by_audit_and_watch(
     api, team, watch, spy, monkeypatch
 ):
     for name in ("app", "left", "gone"):
@@ -282,7 +290,9 @@ def test_idle_webhooks_are_neither_reloaded_nor_checked(api, client, team, hooks
         assert not api.under_test.do(edge.replica.directory.many_rows(records.notable_states))
 
 
-def test_a_checkpoint_spares_idle_cursors_and_skips_no_event(api, client, team, hooks, monkeypatch):
+def test_checkpoint_does_not_rewrite_idle_cursors_and_skips_no_event(
+    api, client, team, hooks, monkeypatch
+):
     edge = api.under_test.edge
     keys = [(path, hooks.add(path).id) for path in (f"{team}/{number}/" for number in range(6))]
     monkeypatch.setattr(dispatch, "_IDLE_SAVED_MIN", 1)

@@ -91,7 +91,9 @@ def unfinished(api: Api) -> set[str]:
     return {path for path in paths(api) if path.startswith(STAGING_PREFIX)}
 
 
-def test_nobody_sees_a_part_of_it_at_its_path(api: Api, path: str, before: Before) -> None:
+def test_partly_imported_repository_is_never_visible_at_its_path(
+    api: Api, path: str, before: Before
+) -> None:
     seen: list[set[str]] = []
 
     async def look() -> None:
@@ -122,7 +124,7 @@ def test_head_is_chosen_from_all_branches(api: Api, work: WorkTree, path: str) -
     assert shown.split() == ["ref:", "refs/heads/main", "HEAD", oid, "HEAD"]
 
 
-def test_a_repeated_request_is_answered_as_the_first_time(api: Api, path: str) -> None:
+def test_retry_with_the_same_request_id_gets_the_original_result(api: Api, path: str) -> None:
     """Also once the repository has another name, or is gone."""
     request_id = str(new_request_uuid())
     first = create(api, path, request_id)
@@ -138,7 +140,7 @@ def test_a_repeated_request_is_answered_as_the_first_time(api: Api, path: str) -
 
 @pytest.mark.parametrize("lost", ["answers_lost", "transactions_lost"])
 @pytest.mark.parametrize("part", [1, 2, 3])
-def test_a_part_in_doubt_leaves_nothing_and_a_repeat_makes_it(
+def test_part_with_an_unknown_outcome_leaves_no_repository_and_a_retry_succeeds(
     api: Api, path: str, before: Before, part: int, lost: str
 ) -> None:
     request_id = str(new_request_uuid())
@@ -152,7 +154,7 @@ def test_a_part_in_doubt_leaves_nothing_and_a_repeat_makes_it(
     assert refs_of(api.under_test.url(path)) == dict.fromkeys(TAGS, OID)
 
 
-def test_what_a_dead_node_left_is_cleared_by_the_repeat(
+def test_retry_cleans_up_the_staging_repository_of_a_failed_node(
     api: Api, path: str, before: Before
 ) -> None:
     core, request_id = api.under_test.core, str(new_request_uuid())
@@ -175,7 +177,7 @@ def test_what_a_dead_node_left_is_cleared_by_the_repeat(
     assert not unfinished(api)
 
 
-def test_a_pack_that_no_majority_takes_leaves_not_even_a_name(
+def test_failed_pack_replication_leaves_no_staging_path(
     api: Api, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse(*_: object) -> None:
@@ -192,7 +194,7 @@ def test_a_pack_that_no_majority_takes_leaves_not_even_a_name(
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-def test_a_last_step_in_doubt_is_settled_by_the_repeat(
+def test_retry_resolves_an_unknown_outcome_of_the_final_rename(
     api: Api, path: str, before: Before, monkeypatch: pytest.MonkeyPatch, is_applied: bool
 ) -> None:
     core, request_id = api.under_test.core, str(new_request_uuid())
@@ -217,7 +219,7 @@ def test_a_last_step_in_doubt_is_settled_by_the_repeat(
     assert not unfinished(api)
 
 
-def test_a_repository_that_came_to_the_path_meanwhile_is_not_touched(
+def test_repository_created_concurrently_at_the_path_is_not_overwritten(
     api: Api, path: str, before: Before
 ) -> None:
     edge = api.under_test.edge

@@ -45,7 +45,7 @@ def tree_in(folder, object_format):
         ("", "any"),
     ],
 )
-def test_only_git_is_offered_two_formats(agent, client):
+def test_only_the_git_user_agent_is_offered_both_object_formats(agent, client):
     assert push_client(agent) == client
 
 
@@ -62,7 +62,7 @@ def create(server, path, object_format):
 
 
 @pytest.mark.parametrize("object_format", FORMATS)
-def test_over_http(server, path, tmp_path, object_format):
+def test_first_push_over_http_sets_the_object_format(server, path, tmp_path, object_format):
     work = tree_in(tmp_path, object_format)
     work.git("push", "--quiet", server.url(path), "main")
     assert refs_of(server.url(path))["refs/heads/main"] == work.head()
@@ -75,7 +75,7 @@ def test_over_http(server, path, tmp_path, object_format):
 
 @needs_openssh
 @pytest.mark.parametrize("object_format", FORMATS)
-def test_over_ssh(ssh, path, tmp_path, object_format):
+def test_first_push_over_ssh_sets_the_object_format(ssh, path, tmp_path, object_format):
     work, environment = tree_in(tmp_path, object_format), with_key(ssh.keys["write"])
     pushed = work.git(
         "push", "--quiet", ssh.url(path), "main", environment=environment, check=False
@@ -103,7 +103,7 @@ def test_an_empty_repository_keeps_the_format_it_was_created_with(server, path, 
 
 
 @needs_openssh
-def test_a_sha256_push_into_an_empty_sha1_repository_is_told_the_cure(ssh, path, tmp_path):
+def test_sha256_push_to_an_empty_sha1_repository_is_refused_with_the_fix(ssh, path, tmp_path):
     create(ssh.server, path, "sha1")
     work, environment = tree_in(tmp_path, "sha256"), with_key(ssh.keys["write"])
     for url in (ssh.server.url(path), ssh.url(path)):
@@ -112,7 +112,7 @@ def test_a_sha256_push_into_an_empty_sha1_repository_is_told_the_cure(ssh, path,
 
 
 @needs_openssh
-def test_an_undecided_repository_takes_sha256_over_ssh(ssh, path, tmp_path):
+def test_repository_without_an_object_format_accepts_sha256_over_ssh(ssh, path, tmp_path):
     create(ssh.server, path, None)
     work, environment = tree_in(tmp_path, "sha256"), with_key(ssh.keys["write"])
     pushed = work.git("push", ssh.url(path), "main", environment=environment, check=False)
@@ -122,13 +122,13 @@ def test_an_undecided_repository_takes_sha256_over_ssh(ssh, path, tmp_path):
     assert refs_of(ssh.server.url(path))["refs/heads/main"] == work.head()
 
 
-def test_a_format_that_nobody_offered_is_refused(server, path):
+def test_unknown_object_format_is_refused(server, path):
     create = f"{'0' * 40} {'1' * 40} refs/heads/main"
     answer = push(server, path, commands(create, capabilities="report-status object-format=md5"))
     assert b"unknown object format 'md5'" in answer.body
 
 
-def test_of_a_shallow_clone_the_history_is_missed_and_not_the_format(server, path, tmp_path):
+def test_shallow_sha256_push_is_refused_as_shallow_and_not_for_its_format(server, path, tmp_path):
     """It names where its history ends before it names its format."""
     work = tree_in(tmp_path, "sha256")
     work.commit("second")

@@ -55,7 +55,7 @@ def refusal(api, client, source):
     return str(caught.value)
 
 
-def test_only_the_fork_that_must_copy_needs_space_for_the_pack(api, client, template, leave):
+def test_fork_needs_space_for_the_pack_only_if_it_cannot_hard_link(api, client, template, leave):
     leave(PACK_BYTES // 2)
     request_id = str(new_request_uuid())
     first = client.repositories.fork(template, f"{template}-1", request_id=request_id)
@@ -66,7 +66,9 @@ def test_only_the_fork_that_must_copy_needs_space_for_the_pack(api, client, temp
     assert len(client.blobs.file(f"{template}-2", "large").data) == PACK_BYTES
 
 
-def test_the_copy_must_fit_on_a_majority(api, client, template, monkeypatch):
+def test_fork_is_refused_unless_its_pack_copy_fits_on_a_majority(
+    api, client, template, monkeypatch
+):
     client.repositories.fork(template, f"{template}-1")
     free = {"n1": 10**12, "n2": PACK_BYTES, "n3": PACK_BYTES}
 
@@ -85,7 +87,7 @@ def test_the_copy_must_fit_on_a_majority(api, client, template, monkeypatch):
     client.repositories.fork(template, f"{template}-2")
 
 
-def test_refs_and_folders_need_space_too(api, client, pushed, leave):
+def test_fork_is_refused_without_space_for_its_refs_or_enough_inodes(api, client, pushed, leave):
     tip = client.refs.get(pushed, "refs/heads/main").oid
     client.refs.update(pushed, [RefUpdate(f"refs/tags/t{n}", tip, "") for n in range(3000)])
     leave(1_000_000)

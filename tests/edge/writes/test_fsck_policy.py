@@ -39,7 +39,9 @@ def padded_commit(work: WorkTree) -> str:
     return work.git("commit-tree", "-m", "padded", tree.strip()).stdout.strip()
 
 
-def test_the_most_exact_path_decides(server: EdgeUnderTest, work: WorkTree) -> None:
+def test_most_specific_path_pattern_sets_the_fsck_policy(
+    server: EdgeUnderTest, work: WorkTree
+) -> None:
     oid = padded_commit(work)
     refused = work.git("push", server.url("new/history"), f"{oid}:refs/heads/main", check=False)
     assert refused.returncode != 0
@@ -67,7 +69,7 @@ def commit_by(work: WorkTree, author: str) -> str:
     ["a <a@example.com> 1312735823 +051800", "a <a@example.com>1300000000 +0000"],
     ids=["badTimezone", "missingSpaceBeforeDate"],
 )
-def test_what_well_known_old_projects_have_is_taken(server, work, tmp_path, author):
+def test_malformed_author_lines_of_well_known_projects_are_accepted(server, work, tmp_path, author):
     oid = commit_by(work, author)
     url = server.url(f"old/{oid[:8]}")
     work.git("push", "--quiet", url, f"{oid}:refs/heads/main")
@@ -83,7 +85,7 @@ def test_what_well_known_old_projects_have_is_taken(server, work, tmp_path, auth
     )
 
 
-def test_a_policy_for_all_repositories():
+def test_star_policy_applies_unless_a_more_specific_pattern_matches():
     section = GitSection(fsck={"*": {"hasDotgit": "warn"}, "a/*": {"hasDotgit": "ignore"}})
     severities = {path: section.fsck_policy(path).severity("hasDotgit") for path in ("a/b", "c")}
     assert severities == {"a/b": "ignore", "c": "warn"}
@@ -97,6 +99,6 @@ def test_a_policy_for_all_repositories():
         ({"badTree": "ignore"}, "cannot be relaxed"),
     ],
 )
-def test_a_policy_that_cannot_be_is_refused(overrides: dict[str, str], problem: str) -> None:
+def test_invalid_fsck_policy_is_refused(overrides: dict[str, str], problem: str) -> None:
     with pytest.raises(ValidationError, match=problem):
         GitSection(fsck={"team/app": overrides})

@@ -50,7 +50,9 @@ def test_the_path_works_with_and_without_git_suffix(
     assert refs_of(server.url(path))["refs/heads/main"] == oid
 
 
-def test_fast_forward_force_and_delete(server: EdgeUnderTest, work: WorkTree, path: str) -> None:
+def test_fast_forward_force_push_and_branch_deletion_work(
+    server: EdgeUnderTest, work: WorkTree, path: str
+) -> None:
     url = server.url(path)
     work.commit("first")
     work.git("push", url, "main", "HEAD:refs/heads/topic")

@@ -40,7 +40,9 @@ def commands_of(trace: str) -> str:
     return next(line for line in trace.splitlines() if "git> " in line and "\\0" in line)
 
 
-def test_git_takes_what_is_offered(server: EdgeUnderTest, work: WorkTree, path: str) -> None:
+def test_git_negotiates_the_advertised_capabilities(
+    server: EdgeUnderTest, work: WorkTree, path: str
+) -> None:
     work.commit("first")
     url = server.url(path)
     trace = trace_of(work, "push", "--quiet", "--atomic", "-o", "ci.skip", url, "main")
@@ -60,7 +62,7 @@ def test_git_takes_what_is_offered(server: EdgeUnderTest, work: WorkTree, path: 
     assert list(server.core.commands[-1].transaction.push_options) == ["ci.skip"]
 
 
-def test_a_push_speaks_version_1_with_those_who_ask_for_it(
+def test_push_uses_protocol_v1_only_if_the_client_asks_for_it(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     """Who asks for 2 gets 0, as from git: there is no 2 for pushes."""
@@ -109,14 +111,14 @@ def test_a_quiet_push_says_nothing(server: EdgeUnderTest, work: WorkTree, path: 
     assert work.git("push", "--quiet", server.url(path), "main").stderr == ""
 
 
-def test_a_report_of_version_1_is_enough(server: EdgeUnderTest, path: str) -> None:
+def test_report_status_v1_and_v2_both_get_a_report(server: EdgeUnderTest, path: str) -> None:
     for number, capability in enumerate(("report-status", "report-status-v2")):
         body = commands(CREATE, capabilities=capability) + pack(blob_entry(BLOB))
         answer = push(server, f"{path}-{number}", body)
         assert packets(answer.body) == [b"unpack ok\n", f"ok {TAG_REF}\n".encode(), None]
 
 
-def test_a_signed_push_is_refused_with_what_to_do(
+def test_signed_push_is_refused_with_the_advice_to_use_no_signed(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     """git does not even send a certificate; one that comes all the same is named."""
@@ -154,7 +156,7 @@ def test_a_shallow_push_without_its_history_is_refused_in_gits_words(
     assert git("ls-remote", elsewhere, check=False).returncode != 0
 
 
-def test_a_shallow_push_names_where_it_ends_and_is_taken_when_connected(
+def test_shallow_push_is_accepted_if_the_server_has_its_boundary_commit(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     for number in range(3):
@@ -168,7 +170,7 @@ def test_a_shallow_push_names_where_it_ends_and_is_taken_when_connected(
     assert git("rev-list", "--count", "HEAD", cwd=clone(server.url(path), tmp_path / "full"))
 
 
-def test_a_push_as_to_gerrit_is_told_that_it_changes_no_branch(
+def test_push_to_refs_for_gets_a_hint_that_it_changes_no_branch(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     def hints(*specs: str) -> int:
@@ -189,7 +191,7 @@ def test_a_push_as_to_gerrit_is_told_that_it_changes_no_branch(
         ("propose", b"Waiting for a majority to agree\n"),
     ],
 )
-def test_copying_and_agreeing_are_told_when_they_take_long(
+def test_slow_replication_or_commit_shows_progress_to_the_client(
     server: EdgeUnderTest, path: str, monkeypatch: pytest.MonkeyPatch, step: str, line: bytes
 ) -> None:
     inner = getattr(server.core, step)

@@ -117,7 +117,9 @@ class Paths:
     "following",
     ["push", *(pytest.param(n, marks=pytest.mark.slow) for n in ("create", "rename", "undelete"))],
 )
-def test_the_next_request_gets_the_path(api, client, path, operation, how, following):
+def test_interrupted_operation_does_not_block_its_path_for_the_next_request(
+    api, client, path, operation, how, following
+):
     paths, numbers = Paths(api, client), itertools.count()
     for interruption in at_every_step(api.under_test, how):
         request = getattr(paths, operation)(here := f"{path}-{next(numbers)}")
@@ -186,7 +188,9 @@ def restricted(api, client):
 @pytest.mark.parametrize(
     "operation", ["push", "fork", "separate_fork", "staged_import", "undelete"]
 )
-def test_neither_an_interruption_nor_its_retry_opens_a_repository(api, restricted, operation, how):
+def test_neither_an_interruption_nor_its_retry_exposes_a_restricted_repository(
+    api, restricted, operation, how
+):
     for interruption in at_every_step(api.under_test, how):
         folder = unique("team") + "/"
         request = getattr(restricted, operation)(here := f"{folder}app")
@@ -217,7 +221,7 @@ def test_the_grants_of_an_interrupted_fork_pass_to_no_other_repository(api, rest
             assert access.can_fetch(api, here, "")
 
 
-def test_only_the_path_of_a_deleted_repository_is_released(api, client, path):
+def test_repeated_delete_frees_a_deleted_repositorys_path_but_not_a_reserved_one(api, client, path):
     server, paths = api.under_test, Paths(api, client)
     repositories = server.edge.writes.repositories
     reserved = server.do(

@@ -82,7 +82,7 @@ def test_stalled_clients_delay_no_other_push(server, path):
             assert accepted in push(server, path, body).report()
 
 
-def test_a_bad_object_ends_the_copies_before_the_last_byte(server, path, news):
+def test_bad_object_aborts_replication_before_the_upload_ends(server, path, news):
     before = quarantined(server)
     with pushing(server.url(path), random_push(8, name=b".git")[0]) as sending:
         sending.send(5 * MIB)
@@ -100,7 +100,7 @@ def test_a_damaged_pack_is_refused_like_a_small_one(server, path, damaged_at):
     assert quarantined(server) == before
 
 
-def test_a_client_that_leaves_leaves_nothing(server, path, news):
+def test_client_disconnect_aborts_replication_and_leaves_no_files(server, path, news):
     before = quarantined(server)
     with stalled(server, path, random_push(8)[0]):
         pass
@@ -108,7 +108,7 @@ def test_a_client_that_leaves_leaves_nothing(server, path, news):
     eventually(lambda: quarantined(server) == before)
 
 
-def test_a_pack_over_a_rule_s_size_is_not_kept(server, client, path):
+def test_pack_over_max_push_bytes_is_refused_and_not_kept(server, client, path):
     push(server, path, random_push(0)[0])
     client.rules.set(path, "*", max_push_bytes=MIB)
     before = quarantined(server)
@@ -117,7 +117,9 @@ def test_a_pack_over_a_rule_s_size_is_not_kept(server, client, path):
     assert quarantined(server) == before
 
 
-def test_the_check_gives_way_to_a_job_that_waits_for_memory(server, path, monkeypatch, tmp_path):
+def test_streaming_pack_check_yields_to_a_job_waiting_for_memory(
+    server, path, monkeypatch, tmp_path
+):
     body, accepted = random_push(6)
     monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path))
     with stalled(server, path, body) as sending:

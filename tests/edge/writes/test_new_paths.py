@@ -20,7 +20,7 @@ def test_inner_spaces_and_joiners_of_other_scripts_are_accepted(client, team):
     assert client.repositories.create(path).path == path
 
 
-def test_every_way_to_a_new_path_is_checked(api, client, team, work):
+def test_rename_fork_undelete_import_and_push_refuse_invisible_characters(api, client, team, work):
     repositories, good, bad = client.repositories, f"{team}/a", f"{team}/a\u200b"
     repositories.create(good)
     deleted = repositories.create(f"{team}/deleted")

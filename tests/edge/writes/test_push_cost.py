@@ -66,7 +66,7 @@ def read_table():
     return json.loads(TABLE.read_text(encoding="utf-8"))
 
 
-def test_no_cost_rises_unnoticed(tmp_path, pytestconfig):
+def test_operation_counts_do_not_exceed_the_recorded_baseline(tmp_path, pytestconfig):
     counts = measure(tmp_path)
     unpinned = unpinned_versions()
 
@@ -87,14 +87,14 @@ def test_no_cost_rises_unnoticed(tmp_path, pytestconfig):
 
 @pytest.mark.parametrize("part", ["edge", "core"])
 @pytest.mark.parametrize("kind", ["queries", "changes", "other", "of checks"])
-def test_one_more_statement_for_each_push_is_a_rise(part, kind):
+def test_one_more_sql_statement_per_push_is_detected_as_a_regression(part, kind):
     table = read_table()
     key = f"{part}: SQL {kind}"
     more = table["40 lone pushes"].get(key, 0) + 40
     assert rises(table, {"40 lone pushes": {key: more}})
 
 
-def test_only_a_rise_of_a_count_that_applies_fails():
+def test_baseline_check_fails_only_on_rises_in_applicable_counters():
     table = {"w": {"edge: Python calls": 100, "core: syncs": 100}}
     assert rises(table, {"w": {"edge: Python calls": 105, "core: syncs": 1}}) == []
 

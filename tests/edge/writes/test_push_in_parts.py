@@ -146,7 +146,7 @@ def test_head_is_chosen_from_all_branches_of_the_push(
     assert shown.splitlines()[0] == f"ref: refs/heads/{head}\tHEAD"
 
 
-def test_head_is_chosen_among_those_that_can_be_set(api: Api, work: WorkTree, path: str) -> None:
+def test_head_is_chosen_only_among_accepted_branches(api: Api, work: WorkTree, path: str) -> None:
     oid = work.commit("first")
     others = [f"{oid}:refs/heads/{name}" for name in ("a", "b", "c", "master")]
     told = work.git(
@@ -157,7 +157,7 @@ def test_head_is_chosen_among_those_that_can_be_set(api: Api, work: WorkTree, pa
     assert shown.splitlines()[0] == "ref: refs/heads/master\tHEAD"
 
 
-def test_refs_of_a_part_in_doubt_have_no_line_and_those_behind_it_were_not_tried(
+def test_part_with_an_unknown_outcome_gets_no_status_and_later_refs_are_not_tried(
     api: Api, path: str, before: Callable[..., None]
 ) -> None:
     core = api.under_test.core
@@ -173,7 +173,7 @@ def test_refs_of_a_part_in_doubt_have_no_line_and_those_behind_it_were_not_tried
 
 @pytest.mark.parametrize("lost", ["answers_lost", "transactions_lost"])
 @pytest.mark.parametrize("part", [1, 2, 3])
-def test_a_repeated_push_goes_on_where_it_stopped(
+def test_retried_push_resumes_where_it_stopped(
     api: Api, path: str, before: Callable[..., None], part: int, lost: str
 ) -> None:
     """With the first answers to what was decided, even when others have changed it since."""
@@ -195,7 +195,7 @@ def test_a_repeated_push_goes_on_where_it_stopped(
     assert revision(api, path) == at == (4 if part > 1 else 3), "nothing was done twice"
 
 
-def test_a_certain_failure_in_the_middle_is_told_of_the_rest(
+def test_definite_failure_mid_push_is_reported_for_all_remaining_refs(
     api: Api, path: str, before: Callable[..., None]
 ) -> None:
     core = api.under_test.core
@@ -283,7 +283,7 @@ def test_no_ref_is_skipped_if_another_node_has_committed_shorter_parts(
     assert revision(api, path) == 4
 
 
-def test_an_expired_push_that_cannot_be_a_retry_blames_the_clock(
+def test_expired_first_attempt_is_reported_as_clock_skew(
     api: Api, work: WorkTree, path: str, before: Callable[..., None]
 ) -> None:
     def expire() -> None:
@@ -303,7 +303,7 @@ def test_a_prune_between_two_parts_makes_the_rest_be_checked_again(
     assert push(api, path, commands(*CREATE_ALL) + PACK) == dict.fromkeys(TAGS, "ok")
 
 
-def test_objects_that_a_prune_removes_between_two_parts_are_missed(
+def test_objects_pruned_between_two_parts_fail_the_remaining_refs_as_missing(
     api: Api, path: str, before: Callable[..., None]
 ) -> None:
     """Nothing led to them yet. No ref may point to what is gone; the same push again is whole."""
@@ -355,7 +355,7 @@ def test_the_pack_comes_with_the_first_part_that_sets_a_ref(
     assert fetched.stdout.startswith(OID)
 
 
-def test_a_ref_makes_space_for_one_below_it_in_another_part(api: Api, path: str) -> None:
+def test_deleting_a_ref_lets_another_part_create_a_ref_below_its_name(api: Api, path: str) -> None:
     push(api, path, commands(f"{ZERO} {OID} refs/tags/a") + PACK)
     below = f"{ZERO} {OID} refs/tags/a/b"
     body = commands(below, *CREATE_ALL, f"{OID} {ZERO} refs/tags/a") + PACK
@@ -364,7 +364,7 @@ def test_a_ref_makes_space_for_one_below_it_in_another_part(api: Api, path: str)
     assert set(refs_of(api.under_test.url(path))) == {*TAGS, "refs/tags/a/b"}
 
 
-def test_names_that_exclude_each_other_are_refused_across_parts(api: Api, path: str) -> None:
+def test_directory_file_ref_conflicts_are_refused_across_parts(api: Api, path: str) -> None:
     below = f"{ZERO} {OID} refs/tags/t0/b"
     told = push(api, path, commands(*CREATE_ALL, below) + PACK)
     assert told.pop("refs/tags/t0/b") == "'refs/tags/t0' exists; cannot create 'refs/tags/t0/b'"

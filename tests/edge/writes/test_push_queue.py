@@ -68,7 +68,7 @@ def behind_a_flood(server, function, *arguments, user="admin", **named):
         yield pushed
 
 
-def test_128_pushes_of_one_user_at_once_are_all_taken(tmp_path, path):
+def test_128_concurrent_pushes_of_one_user_all_succeed(tmp_path, path):
     with serving_api(tmp_path / "data", workers={"count": 1}, push={"wait_s": 600}) as api:
         server = api.under_test
         create(api, path)
@@ -95,7 +95,7 @@ def test_a_waiting_push_is_not_read_and_shows_in_metrics_and_status(api, path, w
     assert refs_of(server.url(path))["refs/heads/main"] == oid
 
 
-def test_a_push_over_ssh_waits(tmp_path, path, work):
+def test_push_over_ssh_waits_in_the_queue_and_succeeds(tmp_path, path, work):
     oid = work.commit("first")
     (tmp_path / "node").mkdir()
     with running_ssh(tmp_path / "node") as ssh:
@@ -108,7 +108,7 @@ def test_a_push_over_ssh_waits(tmp_path, path, work):
         assert refs_of(ssh.server.url(path))["refs/heads/main"] == oid
 
 
-def test_a_push_through_the_api_waits(api, endpoint, path, work):
+def test_push_through_the_api_waits_in_the_queue_and_succeeds(api, endpoint, path, work):
     oid, server = work.commit("first"), api.under_test
     arguments, through = ("push", f"quorepo:{path}", "main"), through_the_api(endpoint, TOKEN)
     with behind_a_flood(server, git, *arguments, cwd=work.path, environment=through) as pushed:
@@ -117,7 +117,7 @@ def test_a_push_through_the_api_waits(api, endpoint, path, work):
     assert refs_of(server.url(path))["refs/heads/main"] == oid
 
 
-def test_users_take_turns_and_a_full_queue_keeps_a_place_for_others(api):
+def test_queue_alternates_between_users_and_when_full_still_admits_a_new_user(api):
     edge, served = api.under_test.edge, []
 
     async def write(name):
@@ -151,7 +151,7 @@ def pushing(server, path, body, unsent=0):
         yield
 
 
-def test_the_newest_push_is_next_once_a_client_left_after_a_long_wait(api, path, monkeypatch):
+def test_queue_serves_newest_first_after_a_client_gave_up_on_a_long_wait(api, path, monkeypatch):
     server, clock = api.under_test, QueueClock(monkeypatch)
     create(api, path)
     contents = {"older": b"older", "newer": b"newer"}
@@ -172,7 +172,7 @@ def test_the_newest_push_is_next_once_a_client_left_after_a_long_wait(api, path,
     assert b'queue_overtakes_total{queue="pushes"} 1.0' in server.edge.base.metrics.text()
 
 
-def test_a_client_that_leaves_gives_up_its_place(api, path):
+def test_disconnected_client_is_removed_from_the_queue(api, path):
     server = api.under_test
     create(api, path)
     with server.push_slots_held():
@@ -183,7 +183,7 @@ def test_a_client_that_leaves_gives_up_its_place(api, path):
     assert refs_of(server.url(path)) == {}
 
 
-def test_a_push_is_checked_by_the_refs_after_its_wait(api, path, work):
+def test_queued_push_is_checked_against_the_refs_as_they_are_after_the_wait(api, path, work):
     server, other = api.under_test, add_user(api, "write")
     first, second = work.commit("first"), work.commit("second")
     create(api, path)
@@ -194,7 +194,7 @@ def test_a_push_is_checked_by_the_refs_after_its_wait(api, path, work):
 
 
 @pytest.mark.parametrize("lost", ["grant", "token"])
-def test_a_revoked_right_ends_the_wait(api, path, work, lost):
+def test_queued_push_fails_when_its_access_is_revoked(api, path, work, lost):
     server = api.under_test
     create(api, path)
     user = add_user(api, "write", path)
@@ -221,7 +221,7 @@ def test_a_push_that_began_before_a_drain_finishes(tmp_path, path, work):
         assert refs_of(server.url(path))["refs/heads/main"] == head
 
 
-def test_a_stop_ends_the_wait_with_a_refusal(tmp_path, path, work):
+def test_shutdown_refuses_queued_pushes(tmp_path, path, work):
     work.commit("first")
     with serving_api(tmp_path / "data") as api:
         server = api.under_test

@@ -39,18 +39,18 @@ def exists(server: EdgeUnderTest, path: str) -> bool:
     return request(server, "GET", f"/{path}/info/refs?service=git-upload-pack").status == 200
 
 
-def test_a_hand_made_push_is_taken(server: EdgeUnderTest, path: str) -> None:
+def test_hand_crafted_push_is_accepted(server: EdgeUnderTest, path: str) -> None:
     answer = push(server, path, GOOD)
     assert answer.report() == ["unpack ok", f"ok {TAG_REF}"]
     assert refs_of(server.url(path)) == {TAG_REF: blob_id(BLOB)}
 
 
-def test_bytes_may_come_one_by_one(server: EdgeUnderTest, path: str) -> None:
+def test_push_sent_one_byte_at_a_time_is_accepted(server: EdgeUnderTest, path: str) -> None:
     answer = push(server, path, (GOOD[i : i + 1] for i in range(len(GOOD))))
     assert answer.report() == ["unpack ok", f"ok {TAG_REF}"]
 
 
-def test_a_push_may_take_longer_than_requests_are_remembered(
+def test_push_that_outlasts_the_request_id_window_is_accepted(
     server: EdgeUnderTest, path: str
 ) -> None:
     """After two hours of upload its request was refused as one that may have been done before."""
@@ -133,7 +133,7 @@ def test_a_branch_to_a_blob_is_refused(server: EdgeUnderTest, path: str) -> None
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_a_ref_that_cannot_be_set_is_refused_and_the_others_go_on(
+def test_invalid_ref_update_fails_alone_unless_the_push_is_atomic(
     server: EdgeUnderTest, path: str, atomic: bool
 ) -> None:
     """As git does it; in an atomic push it stops them all."""
@@ -169,7 +169,7 @@ def test_a_stale_old_value_is_refused_before_the_pack_is_looked_at(
 @pytest.mark.parametrize(
     "name", ["refs/heads/a..b", "refs/heads/x.lock", "heads/main", "refs/heads/sp ace"]
 )
-def test_a_bad_name_is_refused_and_the_others_go_on(
+def test_invalid_ref_name_is_refused_and_other_refs_are_updated(
     server: EdgeUnderTest, path: str, name: str
 ) -> None:
     body = commands(f"{ZERO} {blob_id(BLOB)} {name}", CREATE) + pack(blob_entry(BLOB))
@@ -274,7 +274,9 @@ def test_without_a_leader_a_push_that_began_fails_as_a_whole(
     assert answer.report()[1].startswith(f"ng {TAG_REF} no leader")
 
 
-def test_a_repository_deleted_meanwhile_is_told_per_ref(server: EdgeUnderTest, path: str) -> None:
+def test_concurrent_repository_deletion_is_reported_per_ref(
+    server: EdgeUnderTest, path: str
+) -> None:
     push(server, path, GOOD)
     edge = server.edge
     view = server.do(edge.replica.reads.open(path))
@@ -314,7 +316,7 @@ def test_an_unexpected_failure_is_reported_and_the_connection_kept(
     assert "a bug" not in str(answer.body)
 
 
-def test_an_unexpected_failure_after_the_proposal_is_unknown(
+def test_unexpected_failure_after_the_proposal_reports_an_unknown_outcome(
     server: EdgeUnderTest, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorepo.rpc.edge.writes.push_parts.Ok", lambda: 1 / 0)
@@ -356,7 +358,7 @@ def test_a_client_that_goes_away_while_a_worker_verifies_stops_the_push(
     eventually(lambda: not server.uploads(), what="the upload is removed")
 
 
-def test_a_client_that_goes_away_after_the_proposal_changes_nothing(
+def test_disconnect_after_the_proposal_does_not_stop_the_push(
     server: EdgeUnderTest, path: str
 ) -> None:
     server.core.hold = asyncio.Event()
@@ -375,7 +377,7 @@ def test_a_client_that_goes_away_after_the_proposal_changes_nothing(
         server.core.holding.clear()
 
 
-def test_slow_verification_is_told_while_it_runs(
+def test_slow_verification_shows_progress_unless_the_client_asks_for_quiet(
     server: EdgeUnderTest, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Progress after a second on side-band 2, and nothing for a client that wants quiet."""
@@ -399,7 +401,7 @@ def test_slow_verification_is_told_while_it_runs(
         assert 2 not in silent.result().bands()
 
 
-def test_the_answer_of_a_lost_race_names_the_winner(server: EdgeUnderTest, path: str) -> None:
+def test_losers_of_a_ref_race_are_told_the_winning_oid(server: EdgeUnderTest, path: str) -> None:
     """Many pushes of one ref at once: one is told ok, each of the others why not."""
     contents = [b"content %d\n" % number for number in range(6)]
     bodies = [commands(f"{ZERO} {blob_id(c)} {TAG_REF}") + pack(blob_entry(c)) for c in contents]
@@ -469,7 +471,7 @@ def test_too_many_commands_or_options_are_refused(
     assert refs_of(small.url(small_path)) == {}
 
 
-def test_where_pushes_create_nothing_an_unknown_path_is_not_found(
+def test_without_create_on_push_an_unknown_path_is_not_found(
     small: EdgeUnderTest, path: str, work: WorkTree
 ) -> None:
     work.commit("first")
@@ -479,7 +481,9 @@ def test_where_pushes_create_nothing_an_unknown_path_is_not_found(
     assert push(small, path, GOOD).status == 404
 
 
-def test_a_busy_node_says_so(small: EdgeUnderTest, small_path: str) -> None:
+def test_push_that_times_out_in_the_queue_is_refused_as_busy(
+    small: EdgeUnderTest, small_path: str
+) -> None:
     small.core.hold = asyncio.Event()
     try:
         connection = _begin_push(small, small_path, len(GOOD))
@@ -496,7 +500,7 @@ def test_a_busy_node_says_so(small: EdgeUnderTest, small_path: str) -> None:
         small.core.holding.clear()
 
 
-def test_a_node_that_stops_refuses_new_pushes_and_ends_running_ones(
+def test_stopping_node_refuses_new_pushes_and_finishes_running_ones(
     tmp_path_factory: pytest.TempPathFactory, path: str
 ) -> None:
     with running_edge(edge_config(tmp_path_factory.mktemp("stopping") / "data")) as server:

@@ -28,7 +28,7 @@ ROOM = room(refs_per_transaction_max=40)
 
 
 @given(sizes)
-def test_every_part_fits_an_entry_and_all_are_there(lengths: list[int]) -> None:
+def test_every_part_fits_a_log_entry_and_no_change_is_lost(lengths: list[int]) -> None:
     changes = [
         RefChange(b"refs/tags/%d-" % number + b"n" * length, OID, OID)
         for number, length in enumerate(lengths)
@@ -48,7 +48,7 @@ def test_every_part_fits_an_entry_and_all_are_there(lengths: list[int]) -> None:
         assert is_full or not behind
 
 
-def test_what_has_to_be_cut_goes_in_small_parts_for_whom_else_waits() -> None:
+def test_changes_that_exceed_one_log_entry_are_split_into_small_parts() -> None:
     wide = EntryLimit.of(edge_config(Path("/nowhere/data")))
     changes = [RefChange(b"refs/tags/%d" % number, OID, None) for number in range(10_001)]
     assert [len(part) for part in wide.parts(changes[:-1])] == [10_000]
@@ -62,7 +62,7 @@ def test_what_has_to_be_cut_goes_in_small_parts_for_whom_else_waits() -> None:
         ({"refs_per_push_max": 5}, "limits.refs_per_push_max"),
     ],
 )
-def test_who_allows_few_refs_in_a_push_allows_no_more_in_a_transaction(
+def test_limit_on_refs_per_push_also_applies_to_transactions(
     limits: dict[str, int], key: str
 ) -> None:
     room(**limits).check_count(5, "updates")
@@ -71,7 +71,7 @@ def test_who_allows_few_refs_in_a_push_allows_no_more_in_a_transaction(
     assert refused.value.limit == key
 
 
-def test_what_makes_space_goes_first_then_the_branch_for_head_then_all_as_they_came() -> None:
+def test_conflicting_deletions_come_first_then_the_head_branch_then_the_original_order() -> None:
     def create(name: str) -> RefChange:
         return RefChange(name.encode(), OID, None)
 

@@ -21,7 +21,7 @@ def late(api: Api) -> Iterator[None]:
     api.under_test.core.ahead_ms = 0
 
 
-def test_an_id_tells_when_it_was_made() -> None:
+def test_request_id_encodes_its_creation_time() -> None:
     now_ms = time.time_ns() // 1_000_000
     made = new_request_uuid(now_ms)
     assert (made.version, made.variant) == (7, uuid.RFC_4122)
@@ -31,7 +31,7 @@ def test_an_id_tells_when_it_was_made() -> None:
     assert request_id_time_ms(b"short") is None
 
 
-def test_a_repeat_is_first_seen_when_the_request_was_made() -> None:
+def test_first_seen_time_of_a_retry_comes_from_its_request_id() -> None:
     made = new_request_uuid(1_700_000_000_000)
     origin = Origin.of_node("a", made.bytes, lambda: 1_700_000_999_000)
     assert origin.first_seen_ms == 1_700_000_000_000
@@ -40,7 +40,7 @@ def test_a_repeat_is_first_seen_when_the_request_was_made() -> None:
     assert other.first_seen_ms == 1_700_000_999_000
 
 
-def test_a_repeat_after_the_window_is_never_applied_again(
+def test_retry_after_the_deduplication_window_is_never_applied_again(
     api: Api, pushed: str, work: WorkTree, late: None
 ) -> None:
     first = work.git("rev-parse", "HEAD~1").stdout.strip()

@@ -180,7 +180,7 @@ def test_a_worker_that_dies_in_a_shared_job_fails_no_push(server, app, together,
     assert killed
 
 
-def test_a_push_that_the_gate_refuses_leaves_no_object(server, client, app, together):
+def test_push_refused_by_a_rule_leaves_no_object_in_the_shared_pack(server, client, app, together):
     client.rules.set(app, "refs/tags/*", max_file_bytes=100)
     pushes = blob(server, app, "a"), blob(server, app, "b"), blob(server, app, "c", bytes(101))
     *good, refused = together(server, *pushes)

@@ -8,7 +8,9 @@ from support.git import clone, git
 
 
 @pytest.mark.parametrize("branch", ["master", "it's;$(odd)"])
-def test_the_advised_command_makes_clones_work(api, client, endpoint, work, path, tmp_path, branch):
+def test_command_in_the_unborn_head_warning_makes_clones_work(
+    api, client, endpoint, work, path, tmp_path, branch
+):
     client.repositories.create(path, default_branch="trunk")
     oid = work.commit("first")
     pushed = work.git("push", api.under_test.url(path), f"main:refs/heads/{branch}")
@@ -28,7 +30,9 @@ def test_the_advised_command_makes_clones_work(api, client, endpoint, work, path
         ({"default_branch": "trunk"}, ["main:refs/tags/v1"]),  # no branch to choose
     ],
 )
-def test_other_first_pushes_get_no_warning(api, client, work, path, options, refspecs):
+def test_first_pushes_that_need_no_head_fix_get_no_warning(
+    api, client, work, path, options, refspecs
+):
     client.repositories.create(path, **options)
     work.commit("first")
     assert "warning" not in work.git("push", api.under_test.url(path), *refspecs).stderr

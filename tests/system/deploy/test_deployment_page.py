@@ -118,7 +118,7 @@ def test_the_guide_works_on_ordinary_hosts(tmp_path, network):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 6])
-def test_nodes_work_through_a_dns_outage_and_follow_a_name(tmp_path, version):
+def test_nodes_survive_a_dns_outage_and_follow_a_changed_address(tmp_path, version):
     with six_steps(tmp_path, Network(versions=(version,))) as (site, zone):
         typo = "--endpoint typo.example.com:7421 --ca-file prod/ca.pem"
         assert "(unknown host)" in site.laptop(f"QUOREPO_TOKEN=x quorepo {typo} repo list || true")
@@ -139,7 +139,7 @@ def test_nodes_work_through_a_dns_outage_and_follow_a_name(tmp_path, version):
 
 
 @pytest.mark.slow
-def test_a_node_without_a_usable_name_joins_and_health_names_the_setting(tmp_path):
+def test_node_with_an_unresolvable_hostname_joins_and_health_advises_advertise_host(tmp_path):
     with six_steps(tmp_path, Network(hosts_line="127.0.1.1 {0}")) as (site, _zone):
         push_megabytes(site, "git")
         site.follow("join")
@@ -186,7 +186,7 @@ def site(three_nodes):
     return three_nodes
 
 
-def test_the_page_leads_from_empty_machines_to_a_cluster_in_use(deployed):
+def test_guide_builds_a_working_cluster_from_empty_machines(deployed):
     machines = deployed.machines
     commit = deployed.laptop("git -C over-ssh rev-parse HEAD").strip()
     # git4 joined later, and the guide has renewed every certificate since.
@@ -260,7 +260,7 @@ def test_the_first_push_after_the_leader_is_lost_succeeds(site, way, fault, lost
             print("seconds after:", times())
 
 
-def test_a_push_connects_once_and_so_waits_once_for_a_silent_address(site):
+def test_push_makes_only_one_connection_attempt(site):
     assert site.push(git="GIT_TRACE_CURL=1 git").count(" Trying ") == 1
 
 
@@ -279,7 +279,7 @@ def test_the_balancer_skips_a_drained_node(site):
 
 
 @pytest.mark.parametrize("task", ["health", "drain", "prune", "verify"])
-def test_routine_work(site, task):
+def test_documented_routine_task_works(site, task):
     site.follow(task)
 
 
@@ -342,7 +342,7 @@ def test_a_node_rolls_back_from_a_checkout_and_upgrades_from_release_files(site,
     site.laptop("quorepo cluster finish-upgrade --yes")
 
 
-def test_a_wrong_configuration_ends_the_restart_before_a_node_stops(site):
+def test_invalid_config_aborts_the_rolling_restart_before_any_node_stops(site):
     before = [site.on(name, "cat /run/quorepo.pid") for name in NODES]
     site.on("git1", f"echo 'mistyped = 1' >> {STATE}/quorepo.toml")
     with pytest.raises(AssertionError, match="mistyped"):
@@ -375,7 +375,7 @@ def test_the_backup_is_written_listed_and_expired(site, stores):
     site.follow("expire backup", {"editor": f"printf '%s\\n' {settings} >"})
 
 
-def test_a_repository_is_restored_beside_itself_and_in_place(site, stores):
+def test_repository_is_restored_under_a_new_path_and_in_place(site, stores):
     before = site.laptop(f"git ls-remote {URL}/team/app")
     moment = site.laptop("date --utc +%FT%T.%3NZ").strip()
     site.laptop(f"git -C hello push {URL}/team/app main:later && quorepo backup now")
@@ -418,7 +418,7 @@ systemctl restart quorepo
 """
 
 
-def test_the_check_of_a_converted_node_passes_only_with_its_nginx(site):
+def test_check_of_a_node_behind_nginx_passes_only_while_nginx_runs(site):
     nginx = site.program("nginx-1.22.1")
     site.on("git1", BEHIND_NGINX)
     with pytest.raises(AssertionError, match="result: failed"):

@@ -92,7 +92,9 @@ _LONG = [
     ("victim", "step"),
     [*_ALWAYS, *(pytest.param(*case, marks=pytest.mark.slow) for case in _LONG)],
 )
-def test_a_node_killed_at_any_step_of_the_start(machines: Machines, victim: str, step: str) -> None:
+def test_one_cluster_forms_although_a_node_is_killed_at_any_bootstrap_step(
+    machines: Machines, victim: str, step: str
+) -> None:
     """It is started again, and one cluster comes of it; exactly one, whoever died where."""
     machines.found(*NAMES)
     machines.serve(victim, failpoint=f"{step}=kill")
@@ -302,7 +304,9 @@ _JOINING_LONG = [
     ("victim", "step"),
     [*_JOINING, *(pytest.param(*case, marks=pytest.mark.slow) for case in _JOINING_LONG)],
 )
-def test_a_node_killed_at_any_step_of_joining(machines: Machines, victim: str, step: str) -> None:
+def test_join_completes_although_a_node_is_killed_at_any_step(
+    machines: Machines, victim: str, step: str
+) -> None:
     """Newcomer or member: it starts again, and with the same token the newcomer is in, once."""
     begin_with_one(machines)
     give_token(machines, "n2")

@@ -59,7 +59,9 @@ def leak(server, work, path, tmp_path):
     return {"URL": server.url(path), "COMMIT": commit}
 
 
-def test_the_rewrite_cleans_a_fork_and_keeps_its_work(run, leak, server, client, work, path):
+def test_secret_removal_rewrite_cleans_a_fork_and_keeps_its_commits(
+    run, leak, server, client, work, path
+):
     fork = f"{path}-fork"
     client.repositories.fork(path, fork)
     work.commit("own work")
@@ -106,14 +108,14 @@ def test_a_push_during_the_rewrite_survives(run, leak, work):
 
 
 @pytest.mark.parametrize("state", ["! -e", "-e"], ids=["before the rewrite", "after it"])
-def test_a_failed_search_is_not_taken_for_a_result(run, leak, state):
+def test_failed_secret_search_aborts_the_rewrite_and_pushes_nothing(run, leak, state):
     before = refs_of(leak["URL"])
     git = f'git() {{ [[ $1 = cat-file && {state} filter-repo ]] && return 1; command git "$@"; }}\n'
     assert "nothing was pushed: the search failed" in run(git + REWRITE, **leak).stderr
     assert refs_of(leak["URL"]) == before
 
 
-def test_the_original_stays_if_the_clean_copy_fails(run, leak, client, path):
+def test_original_repository_is_kept_if_making_the_clean_copy_fails(run, leak, client, path):
     block, original = block_with(LEAK, "backup purge"), client.repositories.get(path)
     assert run(block).returncode != 0  # there is no backup
     client.repositories.create(f"{path}-clean")
@@ -146,7 +148,7 @@ def test_a_user_replaces_the_token_that_she_logs_in_with(run, path, tmp_path):
     assert run("quorepo repo list", QUOREPO_TOKEN=first.strip()).returncode != 0
 
 
-def test_moving_in_again_keeps_what_users_have_pushed(run, server, work, path, tmp_path):
+def test_rerunning_the_migration_keeps_what_users_have_pushed(run, server, work, path, tmp_path):
     loop = block_with(MOVING_IN, "find -L")
     loop = loop.replace("https://git1.example.com:7420/", server.url(""))
     old = work.commit("old")
@@ -179,7 +181,7 @@ def test_an_organization_is_imported_only_from_a_complete_list(run):
     assert import_with("true") == (False, [])
 
 
-def test_a_folder_moves_in_whole_and_the_check_names_what_has_not(
+def test_migration_copies_a_whole_folder_and_its_check_lists_the_failures(
     run, client, server, work, path, tmp_path
 ):
     loop = block_with(MOVING_IN, "find -L")
@@ -255,7 +257,7 @@ def test_servers_match_only_if_both_answer_with_the_same_refs(run, server, work,
         "deploy/helm/quorepo/templates/NOTES.txt",
     ],
 )
-def test_a_first_push_works_with_either_default_of_git(run, server, path, page, default):
+def test_first_push_works_with_sha1_or_sha256_as_git_default(run, server, path, page, default):
     commands = r"repo create team/hello.*|git init .*|git -C hello (?:commit|push) .*"
     block = "quorepo " + " &&\n".join(re.findall(commands, (ROOT / page).read_text("utf-8")))
     block = re.sub(r"push .*/team/hello", f"push {server.url(path)}", block)

@@ -174,7 +174,7 @@ def cut_off(site, lost):
 
 
 @pytest.mark.parametrize(("fault", "limit_s"), [(cut_off, 30), (silent, 45)])
-def test_all_clients_leave_a_lost_node(site, fault, limit_s):
+def test_all_clients_fail_over_from_a_lost_node_in_time(site, fault, limit_s):
     with busy_clients(site) as clients:
         for name in NODES:  # so that each connection is hit
             with fault(site, name):

@@ -43,7 +43,7 @@ def paste_again(machines, machine, name, words, fit):
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_the_page_leads_from_an_empty_machine_to_the_second_site_and_back(tmp_path, count):
+def test_guide_sets_up_a_second_site_fails_over_and_fails_back(tmp_path, count):
     nodes = ["git1", "git2", "git3"][:count]
     groups = {"nodes": nodes, "all": [*nodes, "laptop"]}
     fit = with_git1_alone if count == 1 else str

@@ -17,7 +17,7 @@ def side(work, step_s=1):
     return Side("peer", work, itertools.count(0, step_s).__next__)
 
 
-def test_the_first_input_only_warms_up():
+def test_first_input_is_a_warm_up_and_is_not_measured():
     recorder = Recorder("reads", "large")
     costs = recorder.compare("row", "abc", side(str.upper), side(str.upper, step_s=4))
     assert costs[0].answers == ["B", "C"]
@@ -40,7 +40,7 @@ def test_a_wrong_answer_an_error_or_no_input_fails_only_that_row(inputs, ours, f
     assert api_means(recorder.rows)[0].failure
 
 
-def test_the_mean_is_geometric_and_against_the_old_git():
+def test_api_mean_is_geometric_and_relative_to_the_old_git_version():
     rows = [
         Row("reads", "large", "API: one", 8, "new", 1, old_git="old", old_gits=1),
         Row("writes", "large", "API: two", 10, "new", 1, old_git="old", old_gits=20),
@@ -50,7 +50,7 @@ def test_the_mean_is_geometric_and_against_the_old_git():
     assert (mean.peer, mean.ratio) == ("old", pytest.approx(2))
 
 
-def test_a_goal_has_an_allowance_only_on_the_small_history():
+def test_performance_goal_has_a_tolerance_only_on_the_small_repository():
     assert is_over(Row("writes", "large", "API: merge", 20, "git", 10))
     assert not is_over(Row("writes", "small", "API: merge", 20, "git", 10))
 
@@ -59,7 +59,7 @@ def test_a_lower_rate_is_a_higher_cost():
     assert Row("cluster", "", "three nodes: pushes", 10, "git", 40, RATE).ratio == 4
 
 
-def test_a_repeated_part_replaces_only_its_matching_rows(tmp_path):
+def test_rerun_of_a_benchmark_part_replaces_only_its_matching_rows(tmp_path):
     a, b = Row("reads", "large", "a", 1.0), Row("reads", "large", "b", 1.0)
     other = Row("reads", "small", "a", 1.0)
     results = Results({}, [], [a, b, Row("reads", "large", "the rest", failure="error"), other])
@@ -73,7 +73,7 @@ def test_a_repeated_part_replaces_only_its_matching_rows(tmp_path):
     assert Results.load(tmp_path / "figures.json").rows == [a, other]
 
 
-def test_the_pages_say_when_their_rows_are_missing():
+def test_report_shows_missing_results_as_failed():
     pages = report.render(Results(Results.load().conditions))
     assert "| failed |" in pages["README.md"]
 

@@ -153,7 +153,7 @@ def test_log_kept_for_an_absent_member_is_compacted_at_each_limit(
     assert caplog.records[-1].fields["reason"].startswith(reason)
 
 
-def test_a_member_beyond_the_log_keeps_entries_only_once_it_fetches_a_snapshot(site):
+def test_log_is_kept_for_a_far_behind_member_only_once_it_fetches_a_snapshot(site):
     site.miss(20)
     site.compact(is_low=True)
     site.write(20)
@@ -163,7 +163,7 @@ def test_a_member_beyond_the_log_keeps_entries_only_once_it_fetches_a_snapshot(s
     assert min(site.compact()) >= 20
 
 
-def test_all_replicas_keep_what_follows_the_snapshot_of_a_joiner_until_it_is_removed(site):
+def test_log_after_a_new_members_snapshot_is_kept_until_the_member_is_removed(site):
     def change_members(*more):
         for group in GROUPS:
             site.result(site.change(site.leader(group), [*site.founding.replicas, *more], group))
@@ -214,7 +214,7 @@ def test_a_backlog_is_not_sent_again_for_each_missing_pack():
     assert cluster.bytes_sent - before < 4 * 100 * 5000
 
 
-def test_a_sweep_of_older_entries_spares_what_a_member_lacks(site, caplog):
+def test_compaction_for_a_sweep_keeps_the_entries_that_a_member_lacks(site, caplog):
     caplog.set_level(logging.INFO, compaction.log.name)
     site.miss(20)
     for node in site.others:
@@ -244,14 +244,14 @@ def test_compaction_to_free_files_drops_only_archived_entries(site):
     assert first_index_with(pin=9) == 10, "the pin is one entry before the last archived one"
 
 
-def test_repeated_compaction_drops_no_more_entries(site):
+def test_compaction_with_nothing_to_drop_does_not_sync_the_state(site):
     site.write(20)
     node = site.others[0]
     asyncio.run(site.compactor(node).compact_before(1, 1))
     assert (node.group(1).log.first_index, site.state_syncs) == (1, 0)
 
 
-def test_a_log_that_no_member_needs_is_not_pinned(site):
+def test_log_is_not_pinned_if_no_member_lacks_entries(site):
     extent = LogExtent(10, 99, 99, 1000, 1000, journal_segments=1, needed_index=0)
     assert site.compactor(site.away).member_pin(extent) is None
 
@@ -272,7 +272,7 @@ def test_only_a_compaction_that_drops_entries_is_counted(site):
         assert site.registry.get_sample_value(name, {"group": "1"}) == cuts
 
 
-def test_an_index_is_settled_once_no_restart_snapshot_or_backup_needs_the_state_before_it(site):
+def test_settled_index_respects_the_durable_state_snapshots_and_the_backup(site):
     def settled(**how):
         return asyncio.run(site.compactor(node, **how).settled_index(1))
 
@@ -302,5 +302,5 @@ def test_log_is_not_compacted_while_a_snapshot_is_installed(site):
         ({"compaction_bytes_min": 1000, "catch_up_bytes_max": 5}, 5),
     ],
 )
-def test_explicit_limits_of_the_log_keep_their_meaning(raft, size_bytes):
+def test_explicit_compaction_limits_disable_the_default_catch_up_allowance(raft, size_bytes):
     assert edge_config(Path("/nowhere/data"), raft=raft).raft.catch_up_bytes == size_bytes

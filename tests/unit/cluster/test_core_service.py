@@ -36,7 +36,7 @@ class Context:
         (Rejected("a replica refuses it"), grpc.StatusCode.FAILED_PRECONDITION),
     ],
 )
-async def test_a_pack_without_a_majority_may_be_copied_again(
+async def test_failed_pack_replication_gets_a_status_code_that_says_whether_to_retry(
     error: QuorepoError, code: grpc.StatusCode
 ) -> None:
     """`repo optimize` failed when a leader died meanwhile."""
@@ -51,7 +51,9 @@ async def test_a_pack_without_a_majority_may_be_copied_again(
     ("phase", "cause"),
     [(NodePhase.REMOVED, "was removed"), (NodePhase.WRONG_DISK, "refuses its disk")],
 )
-async def test_a_node_that_is_out_of_the_cluster_tells_readers_so(phase: str, cause: str) -> None:
+async def test_read_on_a_node_that_is_out_of_the_cluster_fails_with_that_cause(
+    phase: str, cause: str
+) -> None:
     service = core_service(lambda: core_pb2.CoreStatus(phase=phase))
     context: Any = Context()
     with pytest.raises(AssertionError, match=cause):

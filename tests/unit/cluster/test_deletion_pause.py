@@ -46,7 +46,7 @@ def test_idle_year_and_short_restart_do_not_pause_deletion(host):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_jump_pauses_for_an_hour_of_running_time(host, restarts):
+def test_clock_jump_pauses_deletion_for_an_hour_of_running_time(host, restarts):
     pause = host.start()
     asyncio.run(pause.save())
     host.wall_s += YEAR_S
@@ -67,7 +67,7 @@ def test_the_pause_lasts_while_log_time_is_ahead_of_the_clock(host):
         host.wait(86_400)
 
 
-def test_the_pause_lasts_while_the_state_is_in_doubt_and_no_longer(host):
+def test_deletion_pauses_only_while_the_state_may_be_damaged(host):
     pause = host.start()
     host.is_in_doubt = True
     host.wait(86_400)
@@ -88,7 +88,7 @@ def test_a_pause_is_logged_once_when_it_begins(host, monkeypatch, caplog, length
     assert len(caplog.records) == warnings
 
 
-def test_the_first_start_after_an_upgrade_notices_a_jump(host):
+def test_first_start_after_an_upgrade_detects_a_clock_jump(host):
     (probe := host.folder / "disk-probe").touch()
     os.utime(probe, (host.wall_s, host.wall_s))
     assert host.start().left_s() == 0
@@ -97,7 +97,7 @@ def test_the_first_start_after_an_upgrade_notices_a_jump(host):
 
 
 @pytest.mark.parametrize("text", ["1h", "-1", "nan"])
-def test_invalid_pause_length_is_refused_by_name(host, monkeypatch, text):
+def test_invalid_pause_length_is_refused_with_the_variables_name(host, monkeypatch, text):
     monkeypatch.setenv(PAUSE_VARIABLE, text)
     with pytest.raises(FatalError, match=PAUSE_VARIABLE):
         host.start()

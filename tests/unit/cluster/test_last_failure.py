@@ -38,7 +38,7 @@ def wrapped(cause):
         (KeyError("hunter2"), "other", 0),
     ],
 )
-def test_the_record_names_the_cause_and_quotes_no_error(tmp_path, error, cause, index):
+def test_failure_record_names_the_cause_but_omits_the_error_text(tmp_path, error, cause, index):
     start_core(tmp_path).record(wrapped(error))
 
     found = read_failure(tmp_path)
@@ -46,7 +46,9 @@ def test_the_record_names_the_cause_and_quotes_no_error(tmp_path, error, cause, 
     assert "hunter2" not in (tmp_path / FILE_NAME).read_text()
 
 
-async def test_the_record_of_an_entry_ends_only_once_that_entry_is_applied(tmp_path, monkeypatch):
+async def test_record_of_a_failing_entry_is_cleared_only_once_that_entry_is_applied(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(last_failure, "_POLL_INTERVAL_S", 0)
     start_core(tmp_path).record(ENTRY)
     start_core(tmp_path).record(MemoryError())
@@ -61,7 +63,7 @@ async def test_the_record_of_an_entry_ends_only_once_that_entry_is_applied(tmp_p
     assert (list(applied), core.current, read_failure(tmp_path)) == ([], None, None)
 
 
-async def test_record_of_another_cause_is_cleared_once_the_core_has_kept_running(
+async def test_other_failure_record_is_cleared_after_a_period_of_stable_running(
     tmp_path, monkeypatch
 ):
     start_core(tmp_path).record(MemoryError())

@@ -109,7 +109,7 @@ async def test_request_is_certainly_not_applied_only_if_no_attempt_was_unknown()
     assert answer.outcome is Outcome.UNKNOWN
 
 
-async def test_the_bytes_of_the_edge_are_checked_and_go_into_the_log_unchanged() -> None:
+async def test_encoded_command_is_validated_and_enters_the_log_byte_for_byte() -> None:
     host = FakeHost(APPLIED)
     unused: Any = None
     service = core_service(driver=driver(host), stores={1: unused})
@@ -208,7 +208,7 @@ async def test_replacement_goes_to_every_replica_that_answers() -> None:
     assert names == ["n1", "n2"]
 
 
-async def test_replacement_needs_the_leader() -> None:
+async def test_replacement_fails_if_the_leader_does_not_get_the_pack() -> None:
     stager = FakeStager(lambda address: address != OTHER)
     with pytest.raises(Unavailable, match="leader may lack it"):
         await driver(FakeHost(NO_LEADER), stager).replicate_replacement(1, NEED, replacing(), 5.0)
@@ -248,7 +248,9 @@ class NarrowStager(FakeStager):
 
 
 @pytest.mark.parametrize("can_pull", [True, False], ids=["new", "older"])
-async def test_learner_sends_one_slow_copy_and_the_other_voters_pull_it_if_they_can(can_pull):
+async def test_learner_sends_one_copy_over_a_slow_link_and_other_voters_pull_from_its_receiver(
+    can_pull,
+):
     stager = NarrowStager((ME, OTHER, THIRD), can_pull)
     learner = proposal_driver(FakeHost(APPLIED), stager, stager, "far@d", Ignored())
     large = dataclasses.replace(NEED, pack_bytes=10**8)
@@ -277,7 +279,7 @@ async def test_a_replacement_does_not_wait_for_a_slow_link_beyond_the_majority()
 
 
 @pytest.mark.parametrize("outcome", [Outcome.APPLIED, Outcome.UNKNOWN])
-async def test_a_write_waits_only_as_long_as_files_arrive(monkeypatch, outcome):
+async def test_write_outlasts_its_timeout_only_while_files_are_arriving(monkeypatch, outcome):
     for name in ("PATIENT_S_MIN", "_ATTEMPT_TIMEOUT_S", "_POLL_INTERVAL_S"):
         monkeypatch.setattr(proposals, name, 0.01)
     host, stager, attempt = FakeHost(), FakeStager(), Future()
@@ -292,7 +294,7 @@ async def test_a_write_waits_only_as_long_as_files_arrive(monkeypatch, outcome):
 
 
 @pytest.mark.parametrize("end", ["applied", "progress", "leader", "connected", "votes", "bound"])
-async def test_a_write_waits_only_as_long_as_a_voter_catches_up(monkeypatch, end):
+async def test_write_outlasts_its_timeout_only_while_a_voter_is_catching_up(monkeypatch, end):
     for name in ("PATIENT_S_MIN", "_ATTEMPT_TIMEOUT_S", "_POLL_INTERVAL_S"):
         monkeypatch.setattr(proposals, name, 0.01)
     host, attempt, ended = FakeHost(), Future(), None
@@ -316,7 +318,7 @@ async def test_a_write_waits_only_as_long_as_a_voter_catches_up(monkeypatch, end
     assert (await writing).outcome is (Outcome.APPLIED if end == "applied" else Outcome.UNKNOWN)
 
 
-async def test_an_expiry_after_an_unknown_attempt_leaves_the_outcome_unknown() -> None:
+async def test_expired_request_id_after_an_unknown_attempt_leaves_the_outcome_unknown() -> None:
     result = log_pb2.Result(rejection={"reason": "REJECTION_REASON_REQUEST_EXPIRED"})
     expired = dataclasses.replace(APPLIED, result=result)
     for first, outcome in ((UNKNOWN, Outcome.UNKNOWN), (NO_LEADER, Outcome.APPLIED)):

@@ -78,7 +78,7 @@ def handed_over(config: RaftConfig, *, awaited: bool = True) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("awaited", [True, False])
-def test_apply_backlog_bytes_max_holds_back_what_is_handed_to_apply(awaited: bool) -> None:
+def test_apply_backlog_bytes_max_limits_the_bytes_queued_for_apply(awaited: bool) -> None:
     entries, size = handed_over(configured(apply_backlog_bytes_max=2000), awaited=awaited)
     assert 0 < entries < 10
     assert size < 2000 + 300, "what is one entry too many is the last"
@@ -137,7 +137,9 @@ def test_heartbeat_interval_s_is_the_time_between_a_leaders_heartbeats(interval_
 
 
 @pytest.mark.parametrize("timeout_s", [1.0, 4.0])
-def test_leader_fallback_timeout_s_is_how_long_a_leader_goes_on_alone(timeout_s: float) -> None:
+def test_leader_fallback_timeout_s_is_when_a_leader_without_a_majority_steps_down(
+    timeout_s: float,
+) -> None:
     cluster = Cluster(3, config=configured(leader_fallback_timeout_s=timeout_s))
     leader = cluster.wait_for_leader()
     cluster.run(2.0)
@@ -242,7 +244,7 @@ def one_replica(folder: Path, config: RaftConfig, **how: Any) -> Iterator[OneRep
     assert replica.fatal == []
 
 
-def test_compaction_bytes_min_is_when_a_log_is_cut_to_half_of_it(tmp_path: Path) -> None:
+def test_compaction_bytes_min_triggers_compaction_to_half_of_that_size(tmp_path: Path) -> None:
     with one_replica(tmp_path, configured(compaction_bytes_min=20_000)) as replica:
         replica.grow(lambda extent: extent.record_bytes >= 18_000)
         before = replica.extent()
@@ -256,7 +258,9 @@ def test_compaction_bytes_min_is_when_a_log_is_cut_to_half_of_it(tmp_path: Path)
         assert after.last_index == replica.applied[GROUP]
 
 
-def test_compaction_entries_min_is_when_a_log_is_cut_to_trailing_entries(tmp_path: Path) -> None:
+def test_compaction_entries_min_triggers_compaction_down_to_trailing_entries(
+    tmp_path: Path,
+) -> None:
     with one_replica(
         tmp_path, configured(compaction_entries_min=30, trailing_entries=7)
     ) as replica:
@@ -413,7 +417,7 @@ async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
     assert (progress.packs_done, progress.bytes_done) == (40, 40 * (size + 10))
 
 
-def test_every_key_of_raft_has_a_test() -> None:
+def test_every_raft_config_key_has_a_test() -> None:
     """Of this module's, each is named after its key."""
     keys = RaftConfig.model_fields.keys() | RaftConfig.__class_vars__
     here = {key for key in keys for name in globals() if name.startswith(f"test_{key}_")} | {
@@ -425,7 +429,9 @@ def test_every_key_of_raft_has_a_test() -> None:
 
 
 @pytest.mark.parametrize("other_bytes", [10, 400_000], ids=["short", "too long to copy"])
-def test_a_wipe_takes_dropped_entries_off_the_disk_and_keeps_the_others(tmp_path, other_bytes):
+def test_wipe_erases_compacted_entries_from_disk_and_keeps_the_remaining_entries(
+    tmp_path, other_bytes
+):
     def has_secret():
         return any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*.segment"))
 

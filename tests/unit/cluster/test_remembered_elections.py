@@ -19,7 +19,7 @@ def joined(own, *peers):
     return [(one.term, one.leader, one.time_ms) for one in own.groups[0].elections]
 
 
-def test_a_restarted_node_gets_the_elections_and_their_true_times_from_the_others():
+def test_restarted_node_gets_past_elections_and_their_times_from_its_peers():
     found = joined(remembers("n1", {4: 900}), remembers("n2", {4: 500, 2: 100}))
     assert found == [(4, "winner-4", 500), (2, "winner-2", 100)]
 

@@ -62,7 +62,9 @@ def test_incomplete_or_refused_replica_serves_no_stale_reads(situation):
 
 
 @pytest.mark.parametrize("why", ["the member calls", "a minute has passed"])
-def test_a_started_node_serves_once_every_living_member_has_found_it(why, monkeypatch):
+def test_started_node_serves_once_every_live_member_has_connected_or_after_a_minute(
+    why, monkeypatch
+):
     now, unheard = [0.0], {"n3@1"}
     monkeypatch.setattr(node_report, "time", SimpleNamespace(monotonic=lambda: now[0]))
     transport = SimpleNamespace(unheard=lambda: unheard)

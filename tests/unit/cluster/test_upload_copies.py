@@ -80,7 +80,7 @@ async def peers(tmp_path):
     await peers.driver.close()
 
 
-async def test_the_leader_sets_the_pace_and_a_learner_does_not(peers: Peers) -> None:
+async def test_upload_waits_for_the_copy_to_the_leader_but_not_to_a_learner(peers: Peers) -> None:
     for readable in (SIZE // 2, SIZE):
         resume = peers.paused["leader"] = asyncio.Event()
         told = peers.tell(readable)
@@ -103,7 +103,7 @@ async def test_a_stalled_voter_is_left_behind_unless_the_majority_needs_it(peers
     await peers.until_taken("other", SIZE)
 
 
-async def test_a_repeated_upload_joins_the_copies_of_the_first(peers: Peers) -> None:
+async def test_retried_upload_joins_the_running_copies_of_the_first_attempt(peers: Peers) -> None:
     resume = peers.paused["leader"] = asyncio.Event()
     await peers.tell(0)
     first = peers.tell(SIZE)
@@ -125,7 +125,7 @@ async def test_an_upload_is_refused_as_soon_as_no_majority_takes_it(peers: Peers
         await peers.tell(SIZE // 2)
 
 
-def test_a_client_reads_why_a_copy_failed_without_the_text_of_grpc():
+def test_copy_failure_is_shown_to_the_client_without_raw_grpc_text():
     failed = "peer n2 at n2:7423: unavailable: "
     raw = "failed to connect to all addresses; last error: UNKNOWN: ipv4:10.99.0.2:7423: refused"
     assert brief_cause(failed + raw) == "not reachable"

@@ -12,7 +12,7 @@ NEEDS_A_TOKEN = re.compile(
 )
 
 
-def test_no_command_for_a_nodes_machine_in_the_manual_needs_a_token():
+def test_no_shell_block_in_the_manual_mixes_on_node_commands_with_token_commands():
     mixed = [
         f"{path.name}: {heading}"
         for path in [*ROOT.glob("docs/*.md"), *ROOT.glob("deploy/**/*.md")]
@@ -27,7 +27,7 @@ ELSEWHERE = {"certificates.md": "Extend the CA in containers", "monitoring.md": 
 
 
 @pytest.mark.parametrize("name", sorted({name for name, _ in SECTIONS.values()}))
-def test_each_command_of_an_operating_guide_belongs_to_a_task(name):
+def test_each_command_of_an_operating_guide_belongs_to_a_tested_task(name):
     listed = "".join(section(task) for task, (home, _) in SECTIONS.items() if home == name)
     text = page(name)
     if name in ELSEWHERE:

@@ -43,7 +43,7 @@ def test_only_one_function_builds_the_advice_to_empty_a_data_directory():
     assert re.search(r"quorepo node export .*, then empty", advice_to_empty("n1"))
 
 
-def test_docs_and_alerts_name_the_export_first():
+def test_docs_and_alerts_advise_an_export_before_emptying_a_data_directory():
     paths = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("deploy/**/*.md")]
     unsafe = [
         f"{path.name}: {line}"

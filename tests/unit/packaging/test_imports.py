@@ -68,7 +68,7 @@ assert not heavy, heavy
     assert result.returncode == 0, result.stderr
 
 
-def test_a_listing_of_repositories_imports_no_other_group_of_calls(tmp_path: Path) -> None:
+def test_listing_repositories_imports_no_unrelated_client_modules(tmp_path: Path) -> None:
     code = """
 import sys
 import quorepo

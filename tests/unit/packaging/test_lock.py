@@ -79,7 +79,7 @@ def test_a_lock_has_exact_versions_and_names_no_registry(lock):
     assert "://" not in (ROOT / lock).read_text(encoding="utf-8")
 
 
-def test_a_missing_pin_and_a_pin_out_of_range_are_found():
+def test_lock_check_detects_a_missing_pin_and_a_pin_out_of_range():
     pins = ["pyyaml==6.0", "click==7.0", "rich==14.0 ; python_version < '3.12'"]
     wanted = ["PyYAML>=6", "click>=8", "rich", "uvloop"]
     assert unsatisfied(wanted, pins, {"python_version": "3.13"}) == ["click>=8", "rich", "uvloop"]

@@ -39,7 +39,7 @@ def test_every_named_file_exists():
     assert [f"{f.relative_to(ROOT)}: {name}" for f in texts for name in missing(f, known)] == []
 
 
-def test_a_missing_file_or_folder_is_found(tmp_path):
+def test_check_detects_a_mention_of_a_missing_file_or_folder(tmp_path):
     known = paths_and_their_ends([Path("cluster/raft"), Path("cluster/raft/pin.py")])
     file = tmp_path / "module.py"
     file.write_text(

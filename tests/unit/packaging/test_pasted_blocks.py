@@ -168,7 +168,7 @@ def test_advice_to_create_a_secret_overwrites_no_file():
         ("quorepo restore --dry-run && quorepo restore --yes", "the dry run"),
     ],
 )
-def test_an_unsafe_block_is_noticed(block, fault):
+def test_check_detects_an_unsafe_shell_block(block, fault):
     assert fault in "\n".join(faults(block))
 
 

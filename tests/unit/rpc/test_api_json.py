@@ -15,7 +15,7 @@ Commit = operation_pb2.CommitFilesRequest
 
 
 @given(st.lists(st.sampled_from(PIECES) | st.binary(max_size=3)).map(b"".join))
-def test_any_bytes_come_back_from_valid_unicode(name):
+def test_arbitrary_bytes_round_trip_through_valid_unicode(name):
     assert from_text(to_text(name).encode().decode()) == name
 
 
@@ -45,18 +45,18 @@ def test_every_message_of_the_api_survives_the_round_trip():
         assert from_document(kind, document) == message
 
 
-def test_the_details_of_an_error_have_text_too():
+def test_bytes_in_error_details_are_rendered_as_text():
     error = ref_pb2.BatchError()
     error.details.add().Pack(errors_pb2.ReferenceMismatch(mismatches=[{"name": b"refs/heads/a"}]))
     assert to_document(error)["details"][0]["mismatches"][0]["name"] == "refs/heads/a"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
-def test_files_of_other_systems_are_read(encoding):
+def test_json_with_crlf_bom_utf16_or_utf32_is_read(encoding):
     assert documents_in('{"a": "ü"}\r\n{\r\n}\r\n'.encode(encoding)) == [{"a": "ü"}, {}]
 
 
-def test_other_spellings_mean_the_same():
+def test_camel_case_and_alternative_value_spellings_are_accepted():
     given = {"action": {"kind": "move", "previousPath": "a\udcff", "content": "_w\n", "mode": None}}
     action = {"kind": "KIND_MOVE", "previous_path": b"a\xff", "content": b"\xff"}
     assert from_document(Commit, given) == Commit(action=action)
@@ -84,6 +84,6 @@ def test_other_spellings_mean_the_same():
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_mistake_is_named(source, words):
+def test_invalid_json_input_is_refused_with_its_cause(source, words):
     with pytest.raises(ValueError, match=words):
         from_document(Commit, *documents_in(source))

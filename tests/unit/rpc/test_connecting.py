@@ -33,14 +33,14 @@ def test_silent_refused_and_unsupported_addresses_are_passed_over(entries, monke
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
-def test_a_refusal_counts_only_if_no_address_may_still_answer(entries):
+def test_connection_refused_is_raised_only_if_every_address_refused(entries):
     with pytest.raises(ConnectionRefusedError):
         connect_to_first(entries(REFUSING, REFUSING), ENDLESS_S)
     with pytest.raises(TimeoutError):
         connect_to_first(entries(SILENT, REFUSING), 0.4)
 
 
-def test_the_other_family_is_tried_second(monkeypatch):
+def test_other_address_family_is_tried_second(monkeypatch):
     found = [resolve(host, 1)[0] for host in ("::1", "::2", "::3", "127.0.0.1")]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
     assert [entry[4][0] for entry in resolve("name", 1)] == ["::1", "127.0.0.1", "::2", "::3"]

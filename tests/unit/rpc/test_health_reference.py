@@ -19,14 +19,14 @@ def test_the_page_of_health_problems_is_current_and_has_every_kind():
     assert sorted(re.findall(r"^\| `(\w+)` \| (?!meaning)", page, re.M)) == sorted(Kind)
 
 
-def test_no_problem_names_its_kind_by_a_string():
+def test_no_problem_kind_is_a_string_literal_in_the_source():
     """mypy checks this for `Problem`, but the messages of the API take any string."""
     sources = [file for folder in ("rpc", "cluster") for file in (ROOT / folder).rglob("*.py")]
     literal = re.compile(r'(?:(?:State|Backup|Tier)Problem|problems\.add)\(\s*kind="')
     assert [file for file in sources if literal.search(file.read_text())] == []
 
 
-def test_a_kind_of_a_newer_node_is_shown_as_it_came():
+def test_unknown_problem_kind_from_a_newer_node_is_shown_unchanged():
     status = cluster_pb2.GetStatusResponse(answered_by="n1")
     status.tier.problems.add(kind="tier_new", severity="worse", what="it", next_step="act")
 

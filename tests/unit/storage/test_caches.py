@@ -5,7 +5,7 @@ from cachetools import LRUCache
 from quorepo.storage.caches import sized_cache, trim
 
 
-def test_a_value_above_the_limit_stays_alone():
+def test_oversized_value_evicts_all_other_values():
     cache = sized_cache(5, len)
     cache.update(a="xx", b="xx")
     cache["c"] = "x" * 6
@@ -14,7 +14,7 @@ def test_a_value_above_the_limit_stays_alone():
     assert list(cache) == ["d"]
 
 
-def test_values_that_grew_are_dropped_in_the_order_of_their_use():
+def test_grown_values_are_evicted_in_lru_order():
     cache = LRUCache(10)
     cache.update(a=[], b=[], c=[])
     for key in "cba":

@@ -9,7 +9,7 @@ from quorepo.storage.certainty import Certainty
 
 
 @pytest.mark.parametrize("cause", ["timeout", ""])
-def test_a_failure_is_certain_until_an_attempt_is_unknown(cause: str) -> None:
+def test_failure_is_certain_until_an_attempt_has_an_unknown_outcome(cause: str) -> None:
     certainty: Certainty[str] = Certainty()
     assert certainty.is_certain()
     certainty.note_unknown(cause)
@@ -17,7 +17,7 @@ def test_a_failure_is_certain_until_an_attempt_is_unknown(cause: str) -> None:
     assert certainty.unknown_cause == cause
 
 
-def test_an_answer_that_knows_the_request_settles_only_itself() -> None:
+def test_response_that_recognizes_a_request_makes_only_that_request_certain() -> None:
     """One call may carry many requests, and each has its own answer."""
     certainty: Certainty[str] = Certainty()
     certainty.note_unknown("timeout")
@@ -25,7 +25,7 @@ def test_an_answer_that_knows_the_request_settles_only_itself() -> None:
     assert not certainty.is_certain()
 
 
-def test_the_client_imports_nothing_else_of_the_server_for_it() -> None:
+def test_client_imports_no_other_server_module() -> None:
     code = "import sys, quorepo.rpc.client.attempts; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     server = [name for name in loaded if name.startswith(("quorepo.storage.", "quorepo.cluster"))]

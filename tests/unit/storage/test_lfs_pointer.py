@@ -51,7 +51,7 @@ def test_pointers_are_read_and_other_blobs_are_not():
     assert [text for text in (*OTHERS, "", PLAIN.ljust(1024)) if parse_pointer(text.encode())] == []
 
 
-def test_git_lfs_classifies_these_blobs_alike(tmp_path):
+def test_pointer_detection_matches_git_lfs(tmp_path):
     def is_pointer(text: str) -> bool:
         command = ["git", "lfs", "pointer", "--check", "--stdin"]
         options = {"cwd": tmp_path, "env": with_git_lfs(NEW), "capture_output": True}

@@ -38,12 +38,12 @@ def test_all_spellings_of_a_time_have_one_normal_form(when):
         ("", "is no moment"),
     ],
 )
-def test_a_wrong_moment_is_refused_with_its_cause(when, cause):
+def test_invalid_timestamp_is_refused_with_its_cause(when, cause):
     with pytest.raises(InvalidArgument, match=cause):
         normalize_address(f"app.git/at/{when}")
 
 
-def test_only_a_read_takes_a_moment_and_a_folder_may_be_called_at():
+def test_timestamp_suffix_is_read_only_and_is_not_confused_with_a_folder_name():
     assert normalize_address("app.git/at/01.042") == "app.git/at/1.42"
     assert normalize_address("app/at/1.42.git") == "app/at/1.42"
     with pytest.raises(InvalidArgument, match="read-only"):

@@ -61,7 +61,7 @@ def test_a_dangerous_path_is_refused(path: str) -> None:
 
 
 @given(st.text() | st.text(alphabet="ab./\\-git"))
-def test_a_normal_path_is_safe_and_stays_as_it_is(path: str) -> None:
+def test_normalized_path_is_safe_and_normalizing_is_idempotent(path: str) -> None:
     try:
         normal = normalize_path(path)
     except InvalidArgument:

@@ -18,11 +18,11 @@ def test_a_byte_order_mark_selects_the_encoding_and_is_dropped(encoding):
         ("secret".encode("utf-16")[:-1], "has a UTF-16 byte order mark but is not valid UTF-16"),
     ],
 )
-def test_a_refusal_names_the_cause_and_quotes_nothing(content, cause):
+def test_decode_error_names_the_cause_without_quoting_the_content(content, cause):
     with pytest.raises(UndecodableText) as refusal:
         decode_text(content)
     assert str(refusal.value) == f"{cause}; save it as UTF-8"
 
 
-def test_the_conversion_keeps_the_bytes_of_a_file_without_a_mark():
+def test_file_without_a_byte_order_mark_is_unchanged():
     assert as_utf8(b"cl\xe9\0") == b"cl\xe9\0"

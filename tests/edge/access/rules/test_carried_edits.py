@@ -79,7 +79,7 @@ def refused():
     return pytest.raises(errors.PermissionDenied, match=REFUSAL)
 
 
-def test_no_call_of_an_editor_carries_an_edit(api, admin, app):
+def test_editors_api_merge_cannot_carry_an_edit_into_a_protected_file_by_rename(api, admin, app):
     do, before = admin.operations, refs_of(api.under_test.url(app))
     ways = (
         lambda: do.merge(app, "main", "agent", author=ADA),
@@ -103,7 +103,7 @@ def test_no_call_of_an_editor_carries_an_edit(api, admin, app):
     assert refs_of(api.under_test.url(app)) == before
 
 
-def test_no_landing_of_an_editor_carries_an_edit(push):
+def test_editors_landing_push_cannot_carry_an_edit_into_a_protected_file_by_rename(push):
     why = f"carrying an edit of '{NOTES}' into '{CI}', which looks like its new name, is prohibited"
     way_out = f"have a file editor review it and commit it to '{CI}' first"
     for arguments in (
@@ -116,7 +116,7 @@ def test_no_landing_of_an_editor_carries_an_edit(push):
         assert reason.endswith(way_out)
 
 
-def test_editors_changes_merge_across_other_renames(admin, app, text):
+def test_editors_change_to_a_protected_file_merges_across_renames(admin, app, text):
     both = NEWER + "by another editor\n"
     for branch, path in {"renamed": ".github/new.yml", "opened": NOTES, "main": CI}.items():
         admin.operations.merge(app, branch, "other-editor", author=ADA)
@@ -126,7 +126,7 @@ def test_editors_changes_merge_across_other_renames(admin, app, text):
     assert text("notes") == both
 
 
-def test_an_edit_that_changes_nothing_is_no_obstacle(admin, app, text):
+def test_merge_passes_if_the_carried_edit_leaves_the_protected_file_unchanged(admin, app, text):
     admin.operations.merge(app, "main", "alike", author=ADA)
     assert text() == NEWER
 
@@ -136,7 +136,9 @@ def test_an_edit_that_changes_nothing_is_no_obstacle(admin, app, text):
     [("agent", "ours", NEWER), ("agent", "content", "reviewed\n"), ("clash", "content", "mine\n")],
     ids=["dropped", "reviewed", "conflict"],
 )
-def test_an_editor_resolves_the_path(api, admin, app, text, resolved, theirs, choice, wanted):
+def test_only_a_file_editor_may_resolve_the_protected_path_in_a_merge(
+    api, admin, app, text, resolved, theirs, choice, wanted
+):
     chosen = resolved(theirs, Resolution(CI, choice, wanted if choice == "content" else ""))
     own = resolved(theirs, Resolution(CI, "content", "by a minted token\n"))
     endpoint = api.under_test.edge.config.listen.grpc
@@ -150,7 +152,7 @@ def test_an_editor_resolves_the_path(api, admin, app, text, resolved, theirs, ch
     assert text() == wanted
 
 
-def test_resolving_nothing_permits_nothing(admin, app, resolved):
+def test_merge_with_empty_resolutions_is_still_refused(admin, app, resolved):
     with refused():
         admin.operations.merge(app, "main", "agent", author=ADA, resolved=resolved("agent"))
 
@@ -162,14 +164,14 @@ def test_the_merge_passes_once_an_editor_has_made_the_edit(admin, app, text):
     assert text() == NEWER + "by the agent\n"
 
 
-def test_a_cherry_pick_can_drop_its_only_edit(admin, app, text, resolved):
+def test_cherry_pick_passes_if_a_resolution_drops_the_carried_edit(admin, app, text, resolved):
     dropped = resolved("agent", Resolution(CI, "ours"))
     do = admin.operations
     do.cherry_pick(app, "main", "agent", committer=ADA, resolved=dropped, allow_empty=True)
     assert text() == NEWER
 
 
-def test_a_result_in_a_ref_outside_the_rule_is_checked_too(admin, team, app):
+def test_merge_into_a_ref_outside_the_rule_is_refused_too(admin, team, app):
     """An editor's fast-forward would publish it unchecked."""
     admin.rules.remove(team, "*")
     admin.rules.set(team, "main", protected_files="/.github/", file_editors="admin")
@@ -178,7 +180,9 @@ def test_a_result_in_a_ref_outside_the_rule_is_checked_too(admin, team, app):
             admin.operations.merge(app, "main", "agent", author=ADA, to_ref=trial)
 
 
-def test_each_rule_decides_for_its_own_files(admin, team, app, text):
+def test_second_rules_editors_do_not_override_the_first_rules_protected_files(
+    admin, team, app, text
+):
     admin.rules.set(app, "main", protected_files=NOTES, file_editors="admin")
     with refused():
         admin.operations.merge(app, "main", "agent", author=ADA, accept_protected_files=True)
@@ -188,7 +192,7 @@ def test_each_rule_decides_for_its_own_files(admin, team, app, text):
     assert text() == NEWER + "by the agent\n"
 
 
-def test_a_rule_counts_that_the_node_learns_of_during_the_merge(admin, team, app, monkeypatch):
+def test_rule_set_during_a_merge_refuses_the_merge(admin, team, app, monkeypatch):
     begin = server_commits.Operations._begin
 
     async def begin_and_protect(*arguments):
@@ -203,7 +207,7 @@ def test_a_rule_counts_that_the_node_learns_of_during_the_merge(admin, team, app
         admin.operations.merge(app, "main", "agent", author=ADA)
 
 
-def test_an_admins_merge_carries_nothing_past_a_lock_a_size_or_signatures(
+def test_edit_carried_by_rename_still_obeys_lfs_locks_size_limits_and_signatures(
     api, admin, user, team, app
 ):
     def check_refused(words):

@@ -17,7 +17,9 @@ def pin(app, work):
 
 
 @pytest.mark.parametrize("kind", ["heads", "tags"])
-def test_a_protecting_rule_keeps_commit_ids_free(admin, writer, app, work, push, pin, kind):
+def test_ref_named_after_another_commit_id_is_refused_under_a_protecting_rule(
+    admin, writer, app, work, push, pin, kind
+):
     admin.rules.set(app, "release", no_delete=True)
     name = f"refs/{kind}/{pin}"
     assert REFUSAL in push(f"other:{name}")[pin]
@@ -37,7 +39,9 @@ def test_a_protecting_rule_keeps_commit_ids_free(admin, writer, app, work, push,
     assert push("main", f"other:refs/{kind}/{new}").keys() == {new}
 
 
-def test_other_pushes_only_warn(api, admin, team, app, work, pin):
+def test_ref_named_after_a_commit_id_only_warns_if_unprotected_or_in_a_first_push(
+    api, admin, team, app, work, pin
+):
     def warns(path, source):
         done = work.git("push", api.under_test.url(path), "main", f"+{source}:refs/heads/{pin}")
         return WARNING in done.stderr
@@ -50,7 +54,9 @@ def test_other_pushes_only_warn(api, admin, team, app, work, pin):
     assert warns(f"{team}first", "other")
 
 
-def test_copies_and_restores_only_warn(api, admin, team, app, work, push, pin, tmp_path):
+def test_forks_imports_and_restores_only_warn_of_a_ref_named_after_a_commit_id(
+    api, admin, team, app, work, push, pin, tmp_path
+):
     name = f"refs/heads/{pin}"
     work.git("update-ref", name, "other")
     assert not push(name)

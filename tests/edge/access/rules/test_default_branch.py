@@ -52,7 +52,9 @@ def test_each_repository_has_its_own_branch_protected(api, admin, team, app, pus
         )
 
 
-def test_a_landing_needs_a_pusher_of_the_default_branch(admin, team, app, work, push):
+def test_only_an_allowed_pusher_may_land_commits_on_the_default_branch(
+    admin, team, app, work, push
+):
     admin.rules.set(team, DEFAULT, pushers="boss")
     work.commit("third", {"third": "third"})
     assert "by this user" in push("HEAD:refs/land/main")["main"]
@@ -60,7 +62,9 @@ def test_a_landing_needs_a_pusher_of_the_default_branch(admin, team, app, work, 
 
 
 @pytest.mark.parametrize("rule", [{"no_force": True}, {"no_delete": True}, {"max_file_bytes": 99}])
-def test_only_an_admin_of_the_rule_switches_the_branch(admin, writer, user, team, app, work, rule):
+def test_only_an_admin_of_the_rules_folder_may_switch_the_default_branch(
+    admin, writer, user, team, app, work, rule
+):
     admin.rules.set(team, DEFAULT, **rule)
     admin.access.grant(user.user, "admin", app)
     for branch in ("other", "unborn"):
@@ -73,13 +77,13 @@ def test_only_an_admin_of_the_rule_switches_the_branch(admin, writer, user, team
     admin.refs.set_default_branch(app, "other")
 
 
-def test_the_protection_moves_with_a_switch(admin, app, push):
+def test_protection_moves_to_the_new_default_branch(admin, app, push):
     admin.rules.set(app, DEFAULT, no_force=True)
     admin.refs.set_default_branch(app, "other")
     assert set(push("+v1:main", "+v1:other")) == {"other"}
 
 
-def test_a_detached_head_keeps_its_last_branch(admin, app, work, push):
+def test_last_default_branch_stays_protected_while_head_is_detached(admin, app, work, push):
     admin.refs.set_head(app, oid=work.head())
     admin.rules.set(app, DEFAULT, no_force=True)
     assert set(push("+v1:main", "+v1:other")) == {"main"}
@@ -93,7 +97,7 @@ def test_a_writer_replaces_a_default_branch_that_never_existed(api, admin, write
     assert push("+v1:master", url=api.under_test.url(new))
 
 
-def test_deleting_the_branch_brings_no_unchecked_commits(admin, writer, team, app, work, push):
+def test_deleting_the_default_branch_does_not_bypass_its_rule(admin, writer, team, app, work, push):
     admin.rules.set(team, DEFAULT, max_file_bytes=1000)
     writer.refs.update(app, [RefUpdate("refs/heads/main", None, work.head())])
     work.commit("large", LARGE)
@@ -118,7 +122,9 @@ def test_only_a_pusher_chooses_the_first_branch(api, admin, user, team, app, wor
 
 
 @pytest.mark.parametrize("others", [1, 45], ids=["at once", "in parts"])
-def test_no_branch_takes_the_place_of_a_refused_first_one(api, admin, team, work, push, others):
+def test_refused_default_branch_of_a_first_push_is_not_replaced_by_another(
+    api, admin, team, work, push, others
+):
     admin.rules.set(team, DEFAULT, max_file_bytes=1000)
     work.commit("large", LARGE)
     refspecs = [f"main:refs/heads/b{number}" for number in range(others)]
@@ -168,7 +174,9 @@ def test_a_renamed_repository_is_checked_for_its_head(admin, team, app, work, pu
 
 
 @pytest.mark.parametrize("ref", ["heads", "land"])
-def test_a_push_that_loses_to_a_switch_is_checked_again(admin, app, work, push, before_apply, ref):
+def test_push_that_races_a_default_branch_switch_is_checked_again(
+    admin, app, work, push, before_apply, ref
+):
     admin.rules.set(app, DEFAULT, max_file_bytes=1000)
     work.git("switch", "--quiet", "other")
     work.commit("large", LARGE)
@@ -176,7 +184,9 @@ def test_a_push_that_loses_to_a_switch_is_checked_again(admin, app, work, push, 
     assert "over 1000" in push(f"other:refs/{ref}/other")["other"]
 
 
-def test_a_call_that_loses_to_a_switch_is_checked_again(admin, app, work, before_apply):
+def test_ref_update_that_races_a_default_branch_switch_is_checked_again(
+    admin, app, work, before_apply
+):
     admin.rules.set(app, DEFAULT, no_force=True)
     old = admin.refs.get(app, "refs/heads/other").oid
     before_apply("transaction", lambda: admin.refs.set_default_branch(app, "other"))
@@ -184,14 +194,16 @@ def test_a_call_that_loses_to_a_switch_is_checked_again(admin, app, work, before
         admin.refs.update(app, [RefUpdate("refs/heads/other", work.head(), old)])
 
 
-def test_a_harmless_push_survives_a_switch(admin, app, work, push, before_apply):
+def test_fast_forward_push_succeeds_despite_a_concurrent_default_branch_switch(
+    admin, app, work, push, before_apply
+):
     admin.rules.set(app, DEFAULT, no_force=True)
     work.commit("third")
     before_apply("transaction", lambda: admin.refs.set_default_branch(app, "other"))
     assert not push("main")
 
 
-def test_a_switch_that_loses_to_the_first_push_is_checked_again(
+def test_default_branch_switch_that_races_the_first_push_is_checked_again(
     api, admin, writer, team, app, push, before_apply
 ):
     admin.rules.set(team, DEFAULT, no_force=True)
@@ -201,12 +213,12 @@ def test_a_switch_that_loses_to_the_first_push_is_checked_again(
         writer.refs.set_default_branch(new, "other")
 
 
-def test_only_rules_take_the_pattern(admin, app):
+def test_default_pattern_is_refused_as_a_forks_ref_filter(admin, app):
     with pytest.raises(errors.InvalidArgument):
         admin.repositories.fork(app, f"{app}-fork", only=[DEFAULT])
 
 
-def test_older_members_never_get_such_a_rule_or_its_checks(api, admin, app, push):
+def test_default_branch_rule_and_pushes_under_it_need_cluster_level_18(api, admin, app, push):
     commands = api.under_test.core.commands
     since = len(commands)
     admin.rules.set(app, DEFAULT, no_force=True)
@@ -214,6 +226,6 @@ def test_older_members_never_get_such_a_rule_or_its_checks(api, admin, app, push
     assert [command.level for command in commands[since:]] == [18, 18]
 
 
-def test_a_misspelled_pattern_is_refused_with_the_right_one(admin, team):
+def test_misspelled_default_pattern_is_refused_with_the_correct_spelling(admin, team):
     with pytest.raises(errors.InvalidArgument, match="write :default"):
         admin.rules.set(team, ":defualt", no_force=True)

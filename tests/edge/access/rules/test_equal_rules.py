@@ -18,7 +18,9 @@ def refused():
     return pytest.raises(PermissionDenied, match="only boss and chief can push")
 
 
-def test_admin_of_both_folders_moves_between_equal_rules(admin, writer, user, team, app, new):
+def test_admin_of_both_folders_may_move_a_repository_if_their_rules_are_equal(
+    admin, writer, user, team, app, new
+):
     admin.rules.set(team, "main", no_force=True, pushers=["chief", "boss"])
     admin.access.grant(user.user, "admin", team)
     admin.access.grant(user.user, "write", new)
@@ -31,7 +33,7 @@ def test_admin_of_both_folders_moves_between_equal_rules(admin, writer, user, te
     assert writer.repositories.rename(app, f"{new}app").path == f"{new}app"
 
 
-def test_own_or_different_rule_does_not_count(admin, team, app, new):
+def test_move_is_refused_if_the_source_has_a_rule_that_the_target_lacks(admin, team, app, new):
     admin.rules.set(app, "main", **PROTECTED)
     admin.rules.set(team, "main", no_force=True, pushers=["boss", "chief", "other"])
     admin.rules.set(team, "other", **PROTECTED)
@@ -39,7 +41,9 @@ def test_own_or_different_rule_does_not_count(admin, team, app, new):
         admin.repositories.rename(app, f"{new}app", allow_weaker=True)
 
 
-def test_tenant_cannot_copy_a_limit_that_was_set_from_above(admin, writer, user, team, app):
+def test_tenants_equal_rule_does_not_exempt_a_move_from_a_root_admins_limit(
+    admin, writer, user, team, app
+):
     new = f"{team[:-1]}-new/"
     admin.rules.set(new, "*", max_file_bytes=1)
     for folder in team, new:

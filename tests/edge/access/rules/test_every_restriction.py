@@ -55,9 +55,7 @@ def example(name):
 
 
 @pytest.mark.parametrize("name", RESTRICTIONS)
-def test_a_restriction_is_listed_as_it_was_set_and_a_newer_one_needs_a_level(
-    api, admin, team, name
-):
+def test_restriction_round_trips_and_a_newer_kind_needs_a_cluster_level(api, admin, team, name):
     commands = api.under_test.core.commands
     since = len(commands)
 
@@ -97,7 +95,7 @@ def test_a_listed_rule_can_be_set_again(admin, team, name):
 
 
 @pytest.mark.parametrize("kind", ["signatures", "files"])
-def test_a_deprecated_field_takes_a_rule_like_the_field_rule(admin, team, kind):
+def test_rule_in_a_deprecated_request_field_is_stored_in_full(admin, team, kind):
     rule = Rule(path=team, ref_pattern="*", max_repositories=5, protected_files=["a"])
 
     for _ in range(2):  # the second request replaces a rule that protects files
@@ -108,7 +106,9 @@ def test_a_deprecated_field_takes_a_rule_like_the_field_rule(admin, team, kind):
 
 
 @pytest.mark.parametrize("name", RESTRICTIONS)
-def test_the_client_sends_every_rule_in_the_field_rule(admin, team, name, monkeypatch):
+def test_client_sends_every_restriction_in_the_non_deprecated_rule_field(
+    admin, team, name, monkeypatch
+):
     unary = Mock(wraps=admin._calls.unary)
     monkeypatch.setattr(admin._calls, "unary", unary)
 
@@ -163,7 +163,7 @@ def test_a_restriction_is_dropped_only_on_request(admin, team, name):
     assert not getattr(listed(admin, team), name)
 
 
-def test_changed_values_and_a_retry_need_no_option(admin, team):
+def test_changing_a_rules_values_or_retrying_needs_no_replace_option(admin, team):
     first = {"max_file_bytes": 1, "pushers": "a", "protected_files": "a"}
     first["request_id"] = str(uuid.uuid4())
     admin.rules.set(team, "*", **first)

@@ -9,7 +9,7 @@ from support.ssh import make_key, needs_openssh, with_key
 @pytest.mark.parametrize("door", ["http", "grpc", pytest.param("ssh", marks=needs_openssh)])
 @pytest.mark.parametrize("atomic", ["--atomic", "--no-atomic"])
 @pytest.mark.parametrize("moment", ["before the pack", "before apply"])
-def test_a_lost_race_begins_with_gits_words(
+def test_push_that_loses_a_race_is_refused_with_gits_cannot_lock_ref_message(
     api, admin, app, work, push, user, after_job, tmp_path, door, atomic, moment
 ):
     listen, via = api.under_test.edge.config.listen, {}

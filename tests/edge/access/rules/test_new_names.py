@@ -17,7 +17,7 @@ def commit(client, path, branch):
 
 
 @pytest.mark.parametrize("name", ["HEAD", "-x"])
-def test_no_call_makes_such_a_name(api, admin, team, app, work, name):
+def test_api_refuses_branch_and_tag_names_that_git_refuses(api, admin, team, app, work, name):
     before, head = refs_of(api.under_test.url(app)), work.head()
     for call in (
         lambda: commit(admin, app, name),
@@ -44,7 +44,7 @@ def test_no_branch_gets_a_name_that_a_clone_cannot_hold(api, admin, app, tmp_pat
     clone(api.under_test.url(app), tmp_path / "copy")
 
 
-def test_such_a_ref_that_a_push_made_can_be_changed_deleted_and_restored(admin, app, push):
+def test_pushed_branch_with_a_leading_dash_can_be_changed_deleted_and_restored(admin, app, push):
     assert push("main:refs/heads/-x") == {}
     commit(admin, app, "-x")
     deleted = admin.operations.delete_branch(app, "-x").revision

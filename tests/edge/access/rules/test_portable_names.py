@@ -44,7 +44,7 @@ def warned(admin, monkeypatch):
 
 
 @pytest.mark.usefixtures("_each_way")
-def test_a_push_warns_of_new_names_only(warning):
+def test_push_warns_of_unportable_ref_names_only_when_it_creates_them(warning):
     assert not warning("main:refs/heads/feature/y", "main:refs/notes/aux", "main:refs/tags/Other")
     assert "'refs/heads/feature/y'" in warning("main:refs/heads/Feature/x")
     assert "'refs/heads/other'" in warning("main:refs/heads/OTHER/x")
@@ -57,12 +57,12 @@ def test_a_push_warns_of_new_names_only(warning):
 
 
 @pytest.mark.usefixtures("_each_way")
-def test_a_deleted_ref_is_no_twin(warning):
+def test_case_collision_with_a_deleted_ref_gives_no_warning(warning):
     assert not warning(":other", "other:refs/heads/Other")
 
 
 @pytest.mark.usefixtures("_each_way")
-def test_a_hidden_ref_is_no_twin(api, warning, monkeypatch):
+def test_case_collision_with_a_hidden_ref_gives_no_warning(api, warning, monkeypatch):
     assert not warning("main:refs/heads/secret/x")
     monkeypatch.setitem(
         api.under_test.edge.config.git.__dict__, "hidden_refs", ["refs/heads/secret"]
@@ -109,7 +109,9 @@ def test_a_failed_check_does_not_fail_the_push(api, warning, monkeypatch):
 
 
 @pytest.mark.parametrize("branches", [0, 110], ids=["few refs", "many refs"])
-def test_copies_and_restores_warn(api, admin, team, app, work, warning, tmp_path, branches):
+def test_forks_imports_and_restores_warn_of_unportable_ref_names(
+    api, admin, team, app, work, warning, tmp_path, branches
+):
     names = ["refs/heads/Main", *(f"refs/heads/b{n}" for n in range(branches))]
     work.git("push", ".", *(f"refs/heads/other:{name}" for name in names))
     assert warning(*names)

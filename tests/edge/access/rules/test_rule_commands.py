@@ -28,7 +28,7 @@ REFS = "heads/main heads/main2 heads/x/main heads/release/1/é tags/main tags/v1
         ("*", REFS),
     ],
 )
-def test_patterns(pattern, matched):
+def test_rule_pattern_matches_the_expected_refs(pattern, matched):
     refs = compile_patterns(checked_pattern(pattern), with_tags=True)
     assert [ref for ref in REFS.split() if refs.match(f"refs/{ref}".encode())] == matched.split()
 
@@ -54,7 +54,7 @@ def test_patterns(pattern, matched):
         ("{a,b}" * 50, ""),
     ],
 )
-def test_patterns_of_other_tools(pattern, meant):
+def test_pattern_in_another_tools_syntax_is_translated(pattern, meant):
     assert meant_by(pattern) == meant.split()
 
 
@@ -65,7 +65,7 @@ def told(api, tmp_path):
     return lambda *words: command("access", *words, QUOREPO_TOKEN=TOKEN).stderr.splitlines()
 
 
-def test_setting_a_rule_tells_what_it_matches(admin, team, app, told, monkeypatch):
+def test_setting_a_rule_reports_how_many_refs_it_matches(admin, team, app, told, monkeypatch):
     admin.repositories.fork(app, f"{team}deep/fork")
     monkeypatch.setattr(rule_reach, "_PAGE_SIZE", 1)
     for path, pattern, words in (
@@ -104,7 +104,7 @@ def test_a_rule_that_confuses_main_and_master_is_refused(api, admin, team, work,
     admin.rules.set(app, pattern, no_force=True)
 
 
-def test_a_rule_may_precede_its_branch(admin, team, app):
+def test_rule_can_be_set_before_its_branch_exists(admin, team, app):
     admin.rules.set(team, "master", no_force=True)
     admin.rules.set(app, "release", no_force=True)
     admin.rules.set(app, "master*", no_force=True)
@@ -114,12 +114,12 @@ def test_a_rule_may_precede_its_branch(admin, team, app):
     admin.rules.set(app, "master", no_force=True)
 
 
-def test_a_rule_for_head_points_to_the_pattern_for_its_branch(app, told):
+def test_rule_for_head_warns_and_suggests_the_default_branch_pattern(app, told):
     warning, count = told("rule", "set", app, "HEAD", "--no-force")
     assert (":default" in warning, count) == (True, "the rule matches 1 ref")
 
 
-def test_closing_an_unused_folder_gets_a_warning(admin, team, app, user):
+def test_granting_none_on_an_unused_folder_gives_a_warning(admin, team, app, user):
     def warns(path):
         warnings = admin.access.grant(user.user, "none", path).warnings
         return any("closes nothing" in warning for warning in warnings)
@@ -129,7 +129,7 @@ def test_closing_an_unused_folder_gets_a_warning(admin, team, app, user):
     assert not any(map(warns, [f"{team}planned/", app, team, "/"]))
 
 
-def test_the_advice_on_a_pattern_of_another_tool_protects(app, told, push):
+def test_commands_suggested_for_another_tools_pattern_protect_the_intended_refs(app, told, push):
     warning, *steps = told("rule", "set", app, "{other,v?}", "--no-delete", "--replace")
     assert "matches no ref" in warning
     for step in steps:
@@ -141,7 +141,9 @@ def test_the_advice_on_a_pattern_of_another_tool_protects(app, told, push):
     assert "'main' and 'other'" in "".join(told("rule", "set", app, "^(main|other)$", "--no-force"))
 
 
-def test_a_name_that_stands_for_nobody_gets_a_warning(api, admin, team, app, user, told):
+def test_unknown_user_or_group_in_a_rule_or_grant_gives_a_warning(
+    api, admin, team, app, user, told
+):
     group, issuer = f"@{user.user}s", Platform(api, team.rstrip("/")).name
     assert "does not exist" in told("grant", group, "read", team)[0]
     admin.users.add_to_group(group, user.user)
@@ -154,7 +156,9 @@ def test_a_name_that_stands_for_nobody_gets_a_warning(api, admin, team, app, use
         assert repr(name) in warning
 
 
-def test_a_refusal_never_shows_only_some_of_the_omitted_options(api, admin, team, tmp_path):
+def test_refusal_points_to_rule_list_instead_of_truncating_many_omitted_options(
+    api, admin, team, tmp_path
+):
     admin.rules.set(team, "*", protected_files=[f"/folder-{n}/" for n in range(99)])
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
     refusal = run("access", "rule", "set", team, "*", "--no-force", QUOREPO_TOKEN=TOKEN).stderr
@@ -162,7 +166,7 @@ def test_a_refusal_never_shows_only_some_of_the_omitted_options(api, admin, team
     assert "folder-1" not in refusal
 
 
-def test_the_commands(api, admin, team, tmp_path):
+def test_cli_sets_lists_replaces_and_removes_a_rule(api, admin, team, tmp_path):
     def run(*arguments, code=0):
         command = runner(tmp_path, api.under_test.edge.config.listen.grpc)
         result = command("access", "rule", *arguments, QUOREPO_TOKEN=TOKEN)
@@ -209,7 +213,7 @@ def test_bad_rules_are_refused(admin, team):
         admin.rules.set(team, "main", no_force=True)
 
 
-def test_a_listing_follows_the_repository(admin, writer, team):
+def test_rule_listing_includes_parent_folders_and_follows_a_rename(admin, writer, team):
     def paths(client, path):
         return [rule.path.removeprefix(team) for rule in client.rules.list(path, page_size=1)]
 

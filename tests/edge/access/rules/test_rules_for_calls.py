@@ -35,7 +35,9 @@ def commit(client, path, branch, content, **named):
     return client.operations.commit_files(path, branch, actions, message="m", author=ADA, **named)
 
 
-def test_every_call_that_changes_a_ref_is_refused(api, admin, app, work, push):
+def test_every_ref_changing_call_is_refused_for_a_user_who_is_no_allowed_pusher(
+    api, admin, app, work, push
+):
     push("main:later")  # gives RestoreRefs a revision to undo
     admin.rules.set(app, "*", pushers="boss")
     before, requests = refs_of(api.under_test.url(app)), good_writes(app, work.head())
@@ -58,7 +60,7 @@ def test_every_call_that_changes_a_ref_is_refused(api, admin, app, work, push):
     assert refs_of(api.under_test.url(app)) == before
 
 
-def test_no_force(admin, app, work):
+def test_no_force_rule_refuses_non_fast_forwards_and_deletions(admin, app, work):
     admin.rules.set(app, "other", no_force=True)
     with denied("non-fast-forward"):
         admin.operations.rebase(app, "other", "main", committer=ADA)
@@ -73,7 +75,7 @@ def test_no_force(admin, app, work):
     admin.operations.merge(app, "other", "main", author=ADA)
 
 
-def test_sizes(admin, app):
+def test_file_and_push_size_limits_refuse_large_api_writes(admin, app):
     admin.rules.set(app, "main", max_file_bytes=1000)
     large = commit(admin, app, "other", bytes(1001)).commit_oid
     for change in (
@@ -94,7 +96,9 @@ def test_sizes(admin, app):
 
 
 @pytest.mark.parametrize("rival_is_behind", [True, False])
-def test_any_old_counts_only_for_the_value_that_was_checked(admin, app, after_job, rival_is_behind):
+def test_update_without_an_expected_value_is_checked_again_if_the_ref_moves(
+    admin, app, after_job, rival_is_behind
+):
     behind = commit(admin, app, "ahead", b"1", start="main").commit_oid
     ahead = commit(admin, app, "ahead", b"2").commit_oid
     rival = behind if rival_is_behind else commit(admin, app, "x", b"3", start="main").commit_oid
@@ -111,7 +115,9 @@ def test_any_old_counts_only_for_the_value_that_was_checked(admin, app, after_jo
     assert admin.refs.get(app, MAIN).oid == (ahead if rival_is_behind else rival)
 
 
-def test_an_update_that_was_stale_at_the_check_stays_stale(admin, app, work, after_job):
+def test_update_stale_at_the_rule_check_fails_even_if_the_ref_matches_later(
+    admin, app, work, after_job
+):
     """No rule has examined it, so it must not win when the ref gets its expected value."""
     behind = work.head()
     ahead = commit(admin, app, "ahead", b"1", start="main").commit_oid
@@ -124,7 +130,7 @@ def test_an_update_that_was_stale_at_the_check_stays_stale(admin, app, work, aft
     assert admin.refs.get(app, MAIN).oid == ahead
 
 
-def test_rules_do_not_judge_a_commit_that_was_pruned_after_its_verification(
+def test_commit_pruned_before_the_rule_check_is_refused_like_a_missing_commit(
     api, admin, app, monkeypatch
 ):
     gone = commit(admin, app, "gone", b"1", start="main").commit_oid
@@ -154,7 +160,7 @@ def test_a_batch_may_be_longer_than_the_queue_of_the_workers(admin, app, work):
     assert [outcome.error for outcome in admin.refs.update_many(batch)] == [None] * 20
 
 
-def test_a_partial_update_keeps_its_answer_without_the_rule(admin, app, work):
+def test_retried_partial_update_keeps_its_refusal_after_the_rule_is_removed(admin, app, work):
     admin.rules.set(app, "other", no_delete=True)
     updates = [RefUpdate(OTHER, "", None), RefUpdate("refs/heads/new", work.head(), "")]
     named = {"allow_partial": True, "request_id": str(uuid.uuid4())}
@@ -168,7 +174,7 @@ def test_a_partial_update_keeps_its_answer_without_the_rule(admin, app, work):
     assert verdicts == [("refused", REFUSED_BEFORE), ("ok", "")]
 
 
-def test_a_repeat_keeps_its_answer_under_a_new_rule(admin, team, app):
+def test_retry_gets_its_original_result_despite_a_new_rule(admin, team, app):
     ids = [str(uuid.uuid4()) for _ in range(4)]
 
     def calls():
@@ -185,7 +191,7 @@ def test_a_repeat_keeps_its_answer_under_a_new_rule(admin, team, app):
     assert calls() == first
 
 
-def test_only_writers_learn_the_pushers(api, admin, team, app, work, tmp_path):
+def test_only_writers_can_see_a_rules_allowed_pushers(api, admin, team, app, work, tmp_path):
     new, hidden = f"{team}strict/app", "by rule 'main' on '[^']*'; nothing was"
     admin.rules.set(f"{team}strict/", "main", pushers="boss")
     with denied("only boss can push"):
@@ -228,7 +234,9 @@ def test_an_import_is_checked_by_its_final_path(api, admin, writer, team, work, 
 
 
 @pytest.mark.parametrize("way", ["fork", "rename"])
-def test_a_repository_that_arrives_is_checked(admin, team, app, after_job, way):
+def test_repository_forked_or_moved_into_a_folder_is_checked_against_its_rules(
+    admin, team, app, after_job, way
+):
     arrive, strict = getattr(admin.repositories, way), f"{team}strict/"
     admin.rules.set(strict, "main", pushers="boss")
     with denied("by this user"):
@@ -243,7 +251,7 @@ def test_a_repository_that_arrives_is_checked(admin, team, app, after_job, way):
 
 
 @pytest.mark.parametrize("way", ["fork", "rename"])
-def test_the_detached_head_of_a_repository_that_arrives_is_checked(admin, team, app, way):
+def test_detached_head_of_a_forked_or_moved_repository_is_checked(admin, team, app, way):
     large = commit(admin, app, "other", bytes(1001)).commit_oid
     admin.refs.set_head(app, oid=large)
     admin.refs.delete(app, [OTHER])
@@ -252,7 +260,7 @@ def test_the_detached_head_of_a_repository_that_arrives_is_checked(admin, team, 
         getattr(admin.repositories, way)(app, f"{team}strict/app")
 
 
-def test_a_creator_cannot_shed_rules_from_above(admin, writer, user, team):
+def test_creator_cannot_escape_a_folders_rules_by_rename_or_deletion(admin, writer, user, team):
     strict = f"{team}strict/"
     admin.rules.set(strict, "main", no_force=True)
     writer.repositories.create(f"{strict}a")
@@ -273,7 +281,7 @@ def test_a_creator_cannot_shed_rules_from_above(admin, writer, user, team):
     writer.repositories.delete(f"{team}b")
 
 
-def test_a_restore_renames_its_temporary_path_but_not_out_of_a_rule(admin, writer, team):
+def test_temporary_restore_path_can_be_renamed_only_within_the_rules_folder(admin, writer, team):
     strict, request_id = f"{team}strict/", str(uuid.uuid4())
     admin.rules.set(strict, "main", no_force=True)
     writer.repositories.create(strict + RESTORING)
@@ -283,7 +291,7 @@ def test_a_restore_renames_its_temporary_path_but_not_out_of_a_rule(admin, write
         writer.repositories.rename(strict + RESTORING, f"{strict}a", request_id=request_id)
 
 
-def test_a_callback_cannot_be_left_either(api, admin, writer, user, team):
+def test_rename_or_undeletion_cannot_escape_a_folders_callback(api, admin, writer, user, team):
     path, edge = f"{team}watched/mine/a", api.under_test.edge
     admin.access.grant(user.user, "admin", f"{team}watched/mine/")
     writer.repositories.create(path)

@@ -47,7 +47,7 @@ def test_no_new_ref_shares_a_name_with_a_protected_ref(admin, writer, team, app,
         writer.refs.update(app, [RefUpdate("refs/heads/v1", work.head(), None)])
 
 
-def test_a_rule_for_all_refs_leaves_ordinary_names_free(admin, app, create):
+def test_rule_for_all_refs_allows_unambiguous_new_ref_names(admin, app, create):
     admin.rules.set(app, "*", no_force=True)
     assert create(*HARMLESS, "tags/other") == HARMLESS
 
@@ -58,7 +58,9 @@ def protect_files(api, admin):
     return functools.partial(admin.rules.set, **options)
 
 
-def test_a_rule_for_files_lets_its_own_refs_share_a_name(admin, team, app, create, protect_files):
+def test_protected_files_rule_allows_a_branch_and_a_tag_of_the_same_name(
+    admin, team, app, create, protect_files
+):
     protect_files(f"{team}tasks/", "*")
     assert create("heads/v1") == ["heads/v1"]
     admin.repositories.fork(app, f"{team}tasks/1")
@@ -67,7 +69,7 @@ def test_a_rule_for_files_lets_its_own_refs_share_a_name(admin, team, app, creat
         assert create(*names, path=f"{team}tasks/1") == names
 
 
-def test_a_rule_for_files_guards_the_default_branch_and_its_reach(
+def test_protected_files_rule_refuses_refs_that_shadow_the_default_branch(
     admin, team, app, create, protect_files
 ):
     protect_files(team, "*")
@@ -85,7 +87,7 @@ def test_a_rule_for_files_guards_the_default_branch_and_its_reach(
 
 
 @pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
-def test_a_rule_for_files_guards_the_coming_default_branch(
+def test_protected_files_rule_refuses_a_tag_that_shadows_a_new_default_branch(
     admin, team, work, create, protect_files, tmp_path, branches
 ):
     protect_files(team, "*")
@@ -102,7 +104,7 @@ def test_a_rule_for_files_guards_the_coming_default_branch(
         admin.imports.from_bundle(f"{team}imported", tmp_path / "bundle")
 
 
-def test_a_name_cannot_be_taken_before_its_protected_ref(admin, app, create):
+def test_tag_cannot_shadow_a_protected_branch_that_does_not_exist_yet(admin, app, create):
     admin.rules.set(app, "heads/develop", no_force=True)
     admin.rules.set(app, "heads/release/*", no_force=True)
     admin.rules.set(app, "stable", no_force=True)
@@ -114,7 +116,7 @@ def test_a_name_cannot_be_taken_before_its_protected_ref(admin, app, create):
     assert create(*both) == ["heads/release/3", "heads/develop"]
 
 
-def test_rivals_that_exist_or_that_no_rule_protects_stay_usable(admin, app, create):
+def test_ambiguous_refs_stay_usable_if_unprotected_or_older_than_the_rule(admin, app, create):
     admin.rules.set(app, "*", max_file_bytes=1000)
     assert create("tags/main", "heads/v1") == ["tags/main", "heads/v1"]
     admin.rules.set(app, "heads/main", no_force=True)
@@ -140,13 +142,15 @@ def test_no_new_ref_escapes_a_rule_by_its_letter_case(admin, writer, app, work, 
     writer.refs.update(app, [RefUpdate("refs/heads/Other", admin.refs.get(app, OTHER).oid, None)])
 
 
-def test_names_of_the_same_case_are_no_twins(admin, app, create):
+def test_names_that_overlap_in_the_same_letter_case_are_no_case_collision(admin, app, create):
     for pattern in ("heads/stable", "tags/stable", "heads/next/1"):
         admin.rules.set(app, pattern, no_force=True)
     assert create("tags/stable", "heads/next") == ["tags/stable", "heads/next"]
 
 
-def test_copies_keep_their_twins(admin, team, app, work, create, tmp_path):
+def test_fork_and_bundle_import_keep_refs_that_differ_only_in_case(
+    admin, team, app, work, create, tmp_path
+):
     admin.rules.set(f"{team}strict/", "main", no_force=True)
     create("heads/Main")
     work.git("branch", "Main")
@@ -158,14 +162,16 @@ def test_copies_keep_their_twins(admin, team, app, work, create, tmp_path):
         assert admin.refs.get(f"{team}strict/{name}", "refs/heads/Main")
 
 
-def test_a_token_cannot_hide_a_ref_that_it_may_not_change(api, team, create):
+def test_token_cannot_create_a_tag_that_shadows_a_branch_it_may_not_change(api, team, create):
     refs = [{"pattern": "refs/tags/*"}]
     token = Platform(api, team.rstrip("/")).token(operations=["write"], refs=refs)
     assert create("tags/other", "tags/refs/heads/main", "tags/v2", token=token) == ["tags/v2"]
 
 
 @pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
-def test_a_repository_brings_no_rival_with_it(admin, team, app, work, create, tmp_path, branches):
+def test_import_fork_or_move_with_a_tag_that_shadows_a_protected_branch_is_refused(
+    admin, team, app, work, create, tmp_path, branches
+):
     admin.rules.set(f"{team}strict/", "main", no_force=True)
     names = ["refs/tags/main", *(f"refs/heads/b{n}" for n in range(branches))]
     work.git("push", ".", *(f"refs/heads/other:{name}" for name in names))
@@ -181,7 +187,9 @@ def test_a_repository_brings_no_rival_with_it(admin, team, app, work, create, tm
 
 
 @pytest.mark.parametrize("kind", ["", "^{tree}", ":other"], ids=["commit", "tree", "blob"])
-def test_only_pushers_replace_objects(admin, writer, team, app, work, push, user, kind):
+def test_only_allowed_pushers_may_create_replace_refs(
+    admin, writer, team, app, work, push, user, kind
+):
     oid = work.git("rev-parse", f"other{kind}").stdout.strip()  # main may gain it later
     name, why = f"refs/replace/{oid}", f"replacing objects prohibited by rule 'main' on {team!r}"
     why += ": only admin can push"
@@ -195,7 +203,7 @@ def test_only_pushers_replace_objects(admin, writer, team, app, work, push, user
     assert push(f":{name}") == {}
 
 
-def test_a_replacement_counts_as_a_force(admin, writer, team, app, work, user, create):
+def test_no_force_rule_refuses_replace_refs(admin, writer, team, app, work, user, create):
     name = f"replace/{'1' * 40}"
     admin.rules.set(team, "main", no_force=True)
     admin.rules.set(app, "refs/replace/*", pushers=user.user)  # as the creator could
@@ -207,7 +215,7 @@ def test_a_replacement_counts_as_a_force(admin, writer, team, app, work, user, c
     assert create(name) == [name]
 
 
-def test_a_push_that_loses_the_race_to_create_is_no_first_push(
+def test_push_that_loses_the_race_to_create_gets_no_first_push_exemption(
     api, admin, team, work, push, after_job
 ):
     admin.rules.set(team, "main", no_force=True)
@@ -217,7 +225,7 @@ def test_a_push_that_loses_the_race_to_create_is_no_first_push(
 
 
 @pytest.mark.parametrize("other_push", ["none", "earlier", "meanwhile"])
-def test_later_parts_belong_to_a_first_push_only_if_no_other_push_came_first(
+def test_multi_part_push_keeps_the_first_push_exemption_only_if_it_came_first(
     api, admin, team, work, push, after_job, other_push
 ):
     admin.rules.set(team, "main", no_force=True)
@@ -233,7 +241,7 @@ def test_later_parts_belong_to_a_first_push_only_if_no_other_push_came_first(
     assert list(refused) == ([] if other_push == "none" else [oid])
 
 
-def test_other_rules_leave_replacements_free(admin, team, create):
+def test_unrelated_rules_do_not_block_replace_refs(admin, team, create):
     admin.rules.set(team, "*", no_delete=True, max_file_bytes=1000)
     admin.rules.set(team, "refs/notes/*", no_force=True, pushers="admin")
     assert create(f"replace/{'1' * 40}")

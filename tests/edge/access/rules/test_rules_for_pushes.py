@@ -16,7 +16,9 @@ from quorepo.rpc.edge.writes.rule_checks import RuleChecks
 
 
 @pytest.mark.parametrize("door", ["http", pytest.param("ssh", marks=needs_openssh)])
-def test_no_force_refuses_ref_by_ref(api, admin, team, app, work, push, user, tmp_path, door):
+def test_no_force_rule_refuses_only_the_offending_refs_of_a_push(
+    api, admin, team, app, work, push, user, tmp_path, door
+):
     via = {}
     if door == "ssh":
         admin.users.add_key(user.user, make_key(tmp_path / "key"))
@@ -72,7 +74,7 @@ def test_a_refusal_names_a_bounded_number_of_pushers_and_rules(admin, team, app,
     assert {name: why.partition(": ")[2] for name, why in refused.items()} == expected
 
 
-def test_all_matching_rules_hold(admin, team, app, push):
+def test_all_matching_rules_are_enforced(admin, team, app, push):
     admin.rules.set(team, "other", no_delete=True)
     admin.rules.set(app, "other", max_file_bytes=1000)
     admin.rules.set(f"{team}ap/", "*", no_force=True)
@@ -80,7 +82,7 @@ def test_all_matching_rules_hold(admin, team, app, push):
     assert list(push(":other", ":v1")) == ["other"]
 
 
-def test_only_pushers_push(api, admin, app, work, push, user):
+def test_only_a_rules_allowed_pushers_can_push(api, admin, app, work, push, user):
     admin.rules.set(app, "release/*", pushers=[f"@{user.user}s", "boss"])
     commands = len([c for c in api.under_test.core.commands if c.HasField("transaction")])
     work.commit("more")
@@ -109,7 +111,7 @@ def test_a_large_file_is_refused_however_it_came(admin, app, work, push, content
     assert push("main") == {"main": why}
 
 
-def test_old_large_files_block_nothing(admin, app, work, push):
+def test_large_file_from_before_the_rule_blocks_no_push_until_it_changes(admin, app, work, push):
     work.commit("large", {"large": bytes(2000)})
     assert push("main:old") == {}
     admin.rules.set(app, "*", max_file_bytes=1000)
@@ -167,7 +169,9 @@ def test_no_check_rereads_a_long_lived_branch(api, admin, app, push, user, devel
     assert finished == [(name, True) for name in jobs]
 
 
-def test_the_distance_from_the_default_branch_changes_no_verdict(admin, app, work, push, develop):
+def test_size_limit_works_the_same_on_a_branch_far_from_the_default_branch(
+    admin, app, work, push, develop
+):
     admin.rules.set(app, "*", max_file_bytes=1000)
     work.commit("back, as on main", {"large": bytes(2000)})
     assert push("develop:back") == {}
@@ -182,7 +186,7 @@ def test_a_first_push_is_checked(api, admin, team, work, push):
     assert not admin.repositories.exists(f"{team}new")
 
 
-def test_the_largest_push(admin, app, work, push):
+def test_push_above_max_push_bytes_is_refused(admin, app, work, push):
     admin.rules.set(app, "*", max_push_bytes=5000)
     work.commit("one", {"one": os.urandom(3000)})
     work.commit("two", {"two": os.urandom(3000)})
@@ -192,7 +196,7 @@ def test_the_largest_push(admin, app, work, push):
     assert push("main~:main") == push("main") == {}
 
 
-def test_own_bytes_leave_out_what_a_fork_shares(api, admin, team, app, work, push):
+def test_repository_size_limit_excludes_bytes_that_a_fork_shares(api, admin, team, app, work, push):
     work.commit("large", {"large": os.urandom(20_000)})
     push("main")
     admin.rules.set(team, "*", max_repository_bytes=5000)
@@ -216,7 +220,7 @@ def test_each_part_of_a_push_is_checked(api, admin, app, work, push, pattern):
     assert not admin.repositories.fsck(app).problems
 
 
-def test_the_claim_refs_of_a_token(api, admin, team, app, work, push):
+def test_refs_claim_of_a_token_limits_which_refs_it_can_push(api, admin, team, app, work, push):
     platform = Platform(api, team.rstrip("/"))
     refs = [{"pattern": "agent/*"}, {"pattern": "other", "no_force": True}]
     token = platform.token(operations=["write"], refs=refs)
@@ -235,7 +239,7 @@ def test_the_claim_refs_of_a_token(api, admin, team, app, work, push):
 
 @pytest.mark.parametrize("job", ["ingest", "rules"])
 @pytest.mark.parametrize("change", ["grant", "rule", "rename"])
-def test_a_change_in_the_middle_stops_a_push(
+def test_grant_rule_or_rename_during_a_push_can_refuse_the_push(
     admin, team, app, work, push, user, after_job, job, change
 ):
     before, moved = work.head(), f"{team}strict/app"
@@ -253,7 +257,7 @@ def test_a_change_in_the_middle_stops_a_push(
     assert admin.refs.get(moved if change == "rename" else app, "refs/heads/main").oid == before
 
 
-def test_a_push_to_a_free_path_meets_another_users_repository(
+def test_push_to_a_new_path_is_refused_if_another_user_creates_it_meanwhile(
     api, admin, team, push, user, after_job
 ):
     def create():
@@ -287,7 +291,9 @@ def test_a_token_minted_by_an_issuers_user_pushes_as_that_user(api, admin, team,
     assert list(push("main:own", "main:foreign", token=token)) == ["foreign"]
 
 
-def test_a_fork_copies_only_what_was_checked(api, admin, team, app, work, push, monkeypatch):
+def test_fork_is_refused_if_its_source_gains_a_large_file_after_the_rule_check(
+    api, admin, team, app, work, push, monkeypatch
+):
     admin.rules.set(f"{team}small/", "*", max_file_bytes=1000)
     work.commit("large", {"large": bytes(2000)})
     propose, pushes = api.under_test.core.propose, []

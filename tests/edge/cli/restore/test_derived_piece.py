@@ -47,7 +47,9 @@ def node(site, tmp_path, monkeypatch):
     return NewNode(tmp_path / "new", site.folder)
 
 
-def test_a_whole_restore_gives_them_to_a_repository_and_its_fork(site, path, tips, node):
+def test_full_restore_brings_derived_files_back_for_a_repository_and_its_fork(
+    site, path, tips, node
+):
     key, files, _ = stored(site, path)
     fork = site.client.repositories.fork(path, f"{path}-fork").repository_id
     site.moment()
@@ -56,7 +58,7 @@ def test_a_whole_restore_gives_them_to_a_repository_and_its_fork(site, path, tip
 
 
 @pytest.mark.parametrize("harm", [flip_byte, lambda piece: piece.unlink()], ids=["flip", "loss"])
-def test_a_restore_does_without_them(site, path, tips, node, harm):
+def test_restore_succeeds_if_the_archived_derived_files_are_unusable(site, path, tips, node, harm):
     key, _, piece = stored(site, path)
     harm(piece)
     assert node.restore()["whole"]
@@ -74,13 +76,13 @@ def test_a_copy_sends_the_pack_without_reading_its_trees(site, path, tips, tmp_p
     clone(site.url(f"{path}-copy"), tmp_path / "clone", "--mirror")
 
 
-def test_a_copy_lacks_the_pack_s_branch_that_was_deleted(site, work, path, tips):
+def test_restored_copy_omits_a_deleted_branch_that_the_pack_still_holds(site, work, path, tips):
     site.push(work, path, ":secret")
     site.restore(path, site.moment(), "--as", f"{path}-copy")
     assert [site.has(f"{path}-copy", oid) for oid in tips] == [True, False]
 
 
-def test_a_purge_removes_them(site, path, tips, tmp_path):
+def test_purge_removes_the_derived_files_from_the_archive(site, path, tips, tmp_path):
     key, _, piece = stored(site, path)
     assert piece.suffix == ".1"
     site.client.repositories.delete(path)

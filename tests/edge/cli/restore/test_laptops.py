@@ -18,7 +18,9 @@ def tour(platform, *arguments):
 
 
 @pytest.mark.parametrize("platform", ["win32", pytest.param("darwin", marks=pytest.mark.slow)])
-def test_all_works_but_the_commands_for_a_nodes_machine(site, work, path, platform):
+def test_commands_work_on_windows_and_macos_except_those_that_run_on_a_node(
+    site, work, path, platform
+):
     work.commit("too large for the log", {"file": os.urandom(150_000)})
     site.push(work, path)
     site.moment()
@@ -26,5 +28,5 @@ def test_all_works_but_the_commands_for_a_nodes_machine(site, work, path, platfo
 
 
 @pytest.mark.slow
-def test_the_tour_of_the_workflow_needs_no_cluster():
+def test_simulated_windows_smoke_test_runs_without_a_cluster():
     tour("win32")

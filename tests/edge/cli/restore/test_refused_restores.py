@@ -47,7 +47,7 @@ def reload_limit(site, key):
         node.do(node.edge.pools.workers.start())
 
 
-def test_an_admin_restores_flaws_of_form_whatever_the_settings(site, work, app, set_fsck):
+def test_admin_restores_malformed_commits_despite_strict_fsck_settings(site, work, app, set_fsck):
     set_fsck({app: {"missingEmail": "warn"}})
     push(site, work, app, f"{commit_without_email(work)}:{MAIN}")
     at, then = site.moment(), site.picture(app)
@@ -60,9 +60,7 @@ def test_an_admin_restores_flaws_of_form_whatever_the_settings(site, work, app, 
     assert site.picture(app) == site.picture(f"{app}-copy") == then
 
 
-def test_nobody_else_passes_the_checks_by_a_restore_or_a_paths_name(
-    site, work, path, app, set_fsck
-):
+def test_only_a_root_admins_restore_bypasses_fsck_checks(site, work, path, app, set_fsck):
     set_fsck({app: {"missingEmail": "warn"}})
     refspec = f"{commit_without_email(work)}:{MAIN}"
     push(site, work, app, refspec)
@@ -79,7 +77,7 @@ def test_nobody_else_passes_the_checks_by_a_restore_or_a_paths_name(
     assert site.paths(f"{path}/") == []
 
 
-def test_a_push_that_claims_to_restore_needs_all_rights_of_an_admin(site, work, path):
+def test_restore_push_bypasses_fsck_only_with_a_root_admins_own_token(site, work, path):
     oid = commit_without_email(work)
     body = commands(f"{ZERO} {oid} {MAIN}", capabilities=f"{CAPABILITIES} restore-to={path}")
     body += git_bytes(
@@ -96,7 +94,9 @@ def test_a_push_that_claims_to_restore_needs_all_rights_of_an_admin(site, work, 
     assert f"ok {MAIN}" in report(admin)
 
 
-def test_another_flaw_needs_a_setting_for_the_final_path(site, work, path, app, set_fsck):
+def test_restore_of_a_dangerous_object_needs_an_fsck_setting_for_the_target_path(
+    site, work, path, app, set_fsck
+):
     set_fsck({app: {"hasDotgit": "warn"}})
     push(site, work, app, f"{commit_with_dot_git(work)}:{MAIN}")
     at, then = site.moment(), site.picture(app)
@@ -126,7 +126,9 @@ def test_another_flaw_needs_a_setting_for_the_final_path(site, work, path, app, 
         pytest.param("push_inflated_bytes_max", 1000, marks=pytest.mark.slow),
     ],
 )
-def test_a_limit_that_was_lowered_since_is_named(site, work, path, monkeypatch, key, lowered):
+def test_restore_over_a_since_lowered_limit_is_refused_with_the_config_key(
+    site, work, path, monkeypatch, key, lowered
+):
     app = f"{path}/app"
     content = os.urandom(150_000)
     work.commit("large", {"large": content})
@@ -179,7 +181,7 @@ def test_a_callback_may_refuse_an_admins_restore(site, work, path, monkeypatch):
     assert site.paths(f"{path}/") == [app]
 
 
-def test_a_folder_without_room_for_the_temporary_name_is_named(site, work, path):
+def test_restore_suggests_another_path_if_the_temporary_path_would_be_too_long(site, work, path):
     app = "/".join([path, *["x" * 250] * 3, "x" * (250 - len(path)), "app"])
     site.client.repositories.create(app)
     at = site.moment()

@@ -72,7 +72,7 @@ def interrupt(patch, owner, method):
 
 
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
-def test_a_copy_has_all_of_the_moment_and_nothing_else(site, tmp_path, app, object_format):
+def test_restored_copy_has_exactly_the_state_at_the_chosen_time(site, tmp_path, app, object_format):
     work, tips = WorkTree(tmp_path / "work", object_format=object_format), {}
     first = work.commit("first")
     work.git("tag", "-a", "-m", "v1", "v1")
@@ -112,7 +112,9 @@ def test_an_empty_repository_keeps_its_kind_of_head(site, work, app, branch, hea
 
 
 @pytest.mark.parametrize("chosen", ["", "sha1"])
-def test_an_empty_repository_is_restored_as_undecided_as_it_was(site, tmp_path, app, chosen):
+def test_restored_empty_repository_has_a_fixed_object_format_only_if_it_had_one(
+    site, tmp_path, app, chosen
+):
     site.client.repositories.create(app, object_format=chosen)
     site.restore(app, site.moment(), "--as", f"{app}2")
     work = WorkTree(tmp_path / "work", object_format="sha256")
@@ -121,7 +123,7 @@ def test_an_empty_repository_is_restored_as_undecided_as_it_was(site, tmp_path, 
     assert is_refused == bool(chosen)
 
 
-def test_names_that_the_api_would_not_make_come_back(site, work, app, oids, monkeypatch):
+def test_ref_names_that_the_api_refuses_are_restored(site, work, app, oids, monkeypatch):
     with accepting_all_names():
         site.push(work, app, "main:refs/heads/-x", "main:refs/tags/HEAD")
     site.set(app, HIDDEN + "x" * 255, oids[1])
@@ -136,7 +138,7 @@ def test_names_that_the_api_would_not_make_come_back(site, work, app, oids, monk
     assert site.picture(app) == then
 
 
-def test_only_hidden_refs_come_back_without_being_shown(site, app, oids):
+def test_repository_with_only_hidden_refs_is_restored_without_exposing_them(site, app, oids):
     site.set(app, HIDDEN, oids[1])
     site.set(app, MAIN, "")
     site.restore(app, site.moment(), "--as", f"{app}2")
@@ -147,7 +149,9 @@ def test_only_hidden_refs_come_back_without_being_shown(site, app, oids):
 
 @pytest.mark.parametrize("prune", [False, True])
 @pytest.mark.parametrize("extra", ["refs/heads/new", HIDDEN])
-def test_in_place_sends_only_the_rest_and_can_be_undone(site, app, oids, prune, extra):
+def test_in_place_restore_sends_only_missing_objects_and_can_be_undone(
+    site, app, oids, prune, extra
+):
     then, at = site.picture(app), site.moment()
     site.set(app, extra, oids[0])
     rewind(site, app, oids, prune=prune)
@@ -164,7 +168,7 @@ def test_in_place_sends_only_the_rest_and_can_be_undone(site, app, oids, prune, 
     assert site.picture(app) == now
 
 
-def test_in_place_head_leaves_a_branch_that_goes(site, app, oids):
+def test_in_place_restore_moves_head_off_a_branch_that_it_deletes(site, app, oids):
     then, at = site.picture(app), site.moment()
     site.set(app, "refs/heads/new", oids[0])
     site.client.refs.set_default_branch(app, "new")
@@ -174,7 +178,9 @@ def test_in_place_head_leaves_a_branch_that_goes(site, app, oids):
 
 
 @pytest.mark.parametrize("prune", [False, True])
-def test_a_write_during_the_question_is_not_overwritten(site, app, oids, monkeypatch, prune):
+def test_write_during_the_confirmation_prompt_is_not_overwritten(
+    site, app, oids, monkeypatch, prune
+):
     at = site.moment()
     site.set(app, "refs/heads/new", oids[0])
     rewind(site, app, oids, prune=prune)
@@ -183,7 +189,7 @@ def test_a_write_during_the_question_is_not_overwritten(site, app, oids, monkeyp
     assert [ref.name for ref in site.picture(app)[0]] == [b"refs/heads/new"]
 
 
-def test_the_question_and_a_dry_run_show_the_plan_and_change_nothing(site, app, oids):
+def test_confirmation_prompt_and_dry_run_show_the_plan_and_change_nothing(site, app, oids):
     options = "--repository", app, "--at", site.moment()
     site.set(app, "refs/heads/new", oids[0])
     rewind(site, app, oids, prune=True)
@@ -250,7 +256,7 @@ def test_a_plan_for_a_moved_folder_tells_where_a_renamed_repository_is(site, pat
     assert site.picture(f"{moved}/app2") == then
 
 
-def test_a_rollback_that_fits_no_request_is_told_to_make_a_copy(site, app, oids, monkeypatch):
+def test_rollback_too_large_for_one_request_suggests_restoring_a_copy(site, app, oids, monkeypatch):
     at = site.moment()
     for number in range(8):
         site.set(app, f"refs/heads/{number}{'x' * 200}", oids[0])
@@ -258,7 +264,7 @@ def test_a_rollback_that_fits_no_request_is_told_to_make_a_copy(site, app, oids,
     assert re.search("the request has .*\nnext: .* --as", site.refusal(app, at))
 
 
-def test_a_path_means_what_it_meant_then(site, path, app):
+def test_path_is_resolved_as_of_the_restore_time(site, path, app):
     repositories, new = site.client.repositories, f"{path}/new"
     repositories.create(f"{path}/other")
     before = site.moment()
@@ -276,7 +282,9 @@ def test_a_path_means_what_it_meant_then(site, path, app):
     assert site.restore(app, created)["restored"]
 
 
-def test_a_moment_within_a_creation_or_deletion_has_no_repository(site, app, monkeypatch):
+def test_restore_to_a_time_in_the_middle_of_a_creation_or_deletion_is_refused(
+    site, app, monkeypatch
+):
     apply, moments = site.core.apply, []
     site.client.repositories.create(f"{app}2")
 
@@ -311,7 +319,7 @@ def test_a_copy_that_an_outage_leaves_behind_is_resumed(site, app, oids, monkeyp
     assert site.picture(f"{app}2") == site.picture(app)
 
 
-def test_before_a_revision(site, app, oids):
+def test_restore_before_a_revision_works_and_explains_unknown_revisions(site, app, oids):
     then = site.picture(app)
     deletion = site.client.repositories.delete(app).revision
     site.moment()
@@ -328,7 +336,7 @@ def test_before_a_revision(site, app, oids):
 @pytest.mark.parametrize(
     "step", [(Transfers, "receive_pack"), (Repositories, "update"), (Repositories, "rename")]
 )
-def test_a_repeat_goes_on_after_a_break(site, path, app, oids, monkeypatch, step):
+def test_retry_resumes_an_interrupted_restore(site, path, app, oids, monkeypatch, step):
     site.set(app, HIDDEN, oids[0])
     site.client.repositories.update(app, read_only=True)
     at, count = site.moment(), len(site.core.commands)
@@ -351,7 +359,9 @@ def test_an_unfinished_copy_of_another_moment_is_dropped(site, path, app, oids):
     assert site.paths(f"{path}/") == [app, f"{app}2"]
 
 
-def test_below_goes_past_a_refusal_and_leaves_the_purged_out(site, path, app, oids):
+def test_folder_restore_continues_after_a_failure_and_skips_purged_repositories(
+    site, path, app, oids
+):
     repositories = site.client.repositories
     repositories.fork(app, f"{path}/deep/fork")
     repositories.create(path)
@@ -370,7 +380,9 @@ def test_below_goes_past_a_refusal_and_leaves_the_purged_out(site, path, app, oi
 
 
 @pytest.mark.parametrize("lost", ["pack", "segment"])
-def test_damage_is_named_with_a_moment_that_works(site, work, path, app, oids, lost):
+def test_damaged_archive_error_suggests_a_time_that_can_be_restored(
+    site, work, path, app, oids, lost
+):
     then, _ = site.picture(app), site.moment()
     work.commit("large", {"large": os.urandom(150_000)})
     site.push(work, app)
@@ -385,14 +397,14 @@ def test_damage_is_named_with_a_moment_that_works(site, work, path, app, oids, l
     assert site.picture(f"{app}2") == then
 
 
-def test_the_end_of_the_archive_is_named_only_when_it_matters(site, app, oids):
+def test_dry_run_warns_only_if_there_are_changes_after_the_end_of_the_archive(site, app, oids):
     site.moment()
     assert "cannot know" not in site.command("--repository", app, "--dry-run").stdout
     site.set(app, MAIN, oids[0])
     assert "cannot know" in site.command("--repository", app, "--dry-run").stdout
 
 
-def test_many_parts_are_never_open_at_once(site, work, app, oids, monkeypatch):
+def test_restore_keeps_a_bounded_number_of_packs_open(site, work, app, oids, monkeypatch):
     for number in range(8):
         work.commit("more", {"file": str(number)})
         site.push(work, app)
@@ -404,7 +416,9 @@ def test_many_parts_are_never_open_at_once(site, work, app, oids, monkeypatch):
     assert (site.picture(f"{app}2"), max(sizes)) == (site.picture(app), 3)
 
 
-def test_limits_name_their_key_and_leave_nothing(site, work, path, app, oids):
+def test_restore_over_a_limit_names_the_config_key_and_leaves_nothing_behind(
+    site, work, path, app, oids
+):
     work.commit("large", {"large": os.urandom(400_000)})
     site.push(work, app)
     at = site.moment()
@@ -417,7 +431,7 @@ def test_limits_name_their_key_and_leave_nothing(site, work, path, app, oids):
 @pytest.mark.parametrize(
     ("count", "words"), [(20_000_000, "change limits."), (20_000_001, "demo --restore-from")]
 )
-def test_a_limit_is_the_way_out_only_if_it_can_be_raised_enough(
+def test_refusal_does_not_suggest_raising_a_limit_that_cannot_be_raised_enough(
     site, app, oids, monkeypatch, count, words
 ):
     def write_header(file, *_):
@@ -431,7 +445,7 @@ def test_a_limit_is_the_way_out_only_if_it_can_be_raised_enough(
 
 
 @pytest.mark.parametrize("place", ["content", "header"])
-def test_equal_refs_are_no_success_if_objects_are_lost(site, app, oids, place):
+def test_restore_with_equal_refs_fails_if_the_repository_has_lost_objects(site, app, oids, place):
     at = site.moment()
     assert site.restore(app, at)["action"] == "none"
     key = site.client.repositories.get(app).repository_id
@@ -450,7 +464,9 @@ def test_equal_refs_are_no_success_if_objects_are_lost(site, app, oids, place):
     assert re.search("has lost objects.*\nnext: .* --as", site.refusal(app, at))
 
 
-def test_rights_and_rules_hold_and_those_left_behind_are_named(site, path, app, oids):
+def test_restore_obeys_grants_and_rules_and_lists_those_that_it_does_not_copy(
+    site, path, app, oids
+):
     reader = add_user(site.api, "read", app)
     site.client.rules.set(app, "main", no_force=True)
     site.client.rules.set(f"{path}/", "*", no_delete=True)
@@ -494,7 +510,7 @@ def test_a_private_repository_in_a_public_folder_is_never_readable(
     assert access.check(reader, f"{app}2").role == "none"
 
 
-def test_lost_later_grants_are_reported_and_stop_no_restore(site, path, app, oids):
+def test_missing_later_grant_history_gives_a_note_but_the_restore_succeeds(site, path, app, oids):
     at, chain = site.moment(), site.chains[0]
     for name in ("kept", "lost"):
         site.client.repositories.create(f"{path}/{name}")
@@ -531,7 +547,7 @@ def test_a_grant_of_none_for_the_caller_or_a_removed_user_stops_no_restore(
     assert site.picture(f"{app}2") == site.picture(app)
 
 
-def test_a_restored_repository_has_no_end_that_has_passed(site, path, app, oids):
+def test_restore_clears_an_expiry_that_has_passed(site, path, app, oids):
     repositories, at = site.client.repositories, site.moment()
     site.set(app, MAIN, oids[0])
     repositories.expire(app, 0.001)  # this edge deletes nothing by itself
@@ -549,7 +565,7 @@ def test_a_writer_restores_a_copy_below_a_rule(site, path, app, oids):
     assert site.picture(f"{app}2") == site.picture(app)
 
 
-def test_wrong_options(site, app, monkeypatch):
+def test_invalid_restore_options_are_refused(site, app, monkeypatch):
     site.client.repositories.create(app)
     site.moment()
     assert "future" in site.refusal(app, f"{datetime.now().astimezone().year + 2}-01-01")
@@ -563,7 +579,7 @@ def test_wrong_options(site, app, monkeypatch):
     assert site.restore(app, "now", "--from", "archive")["action"] == "none"
 
 
-def test_scratch_is_private_and_that_of_a_killed_command_goes(tmp_path):
+def test_scratch_folder_is_private_and_a_killed_commands_leftover_is_removed(tmp_path):
     (tmp_path / "quorepo-scratch-killed00.tmp" / "packs").mkdir(parents=True)
     options = ArchiveOptions("", scratch_parent=tmp_path)
     with options.scratch() as first:
@@ -574,7 +590,7 @@ def test_scratch_is_private_and_that_of_a_killed_command_goes(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_a_recent_moment_waits_for_the_archive(site, app, oids, monkeypatch):
+def test_restore_to_now_waits_for_the_archive_to_catch_up(site, app, oids, monkeypatch):
     site.moment()
     site.set(app, "refs/heads/late", oids[0])
     status = SimpleNamespace(url=site.folder.as_uri(), behind_s=3600.0)
@@ -604,14 +620,14 @@ def test_a_copy_gets_the_lfs_files_of_its_moment(site, work, app, oids):
     assert site.restore(app, advised_moment(told), "--as", f"{app}3")["lfs_files"] == 1
 
 
-def test_an_upload_through_the_api_with_another_hash_leaves_nothing(site, app, oids, tmp_path):
+def test_lfs_upload_with_a_wrong_hash_is_refused_and_stores_nothing(site, app, oids, tmp_path):
     (file := tmp_path / "file").write_bytes(b"one")
     with pytest.raises(errors.InvalidArgument, match="have the SHA-256"):
         site.client.lfs.upload(app, file, oid_sha256=named(b"two")["oid"])
     assert not list(site.client.lfs.files(app))
 
 
-def test_a_copy_keeps_a_twin_and_warns(site, path, app, oids):
+def test_restored_copy_keeps_refs_that_differ_only_in_case_and_warns(site, path, app, oids):
     site.set(app, "refs/heads/Main", oids[0])
     site.client.rules.set(f"{path}/", "main", no_force=True)
     (note,) = site.restore(app, site.moment(), "--as", f"{app}2")["notes"]

@@ -43,7 +43,7 @@ def dry_run(site, app, at, *options, code=1, **environment):
     return result.stdout + result.stderr
 
 
-def test_an_admin_of_all_restores_a_copy_into_a_protected_folder(site, work, path, app, oids):
+def test_root_admin_restores_a_copy_into_a_protected_folder(site, work, path, app, oids):
     site.set(app, HIDDEN, work.git("rev-parse", "main^").stdout.strip())
     rules = site.client.rules
     rules.set(f"{path}/", "main", no_force=True, pushers=["@maintainers"], require_signatures=True)
@@ -59,7 +59,7 @@ def test_an_admin_of_all_restores_a_copy_into_a_protected_folder(site, work, pat
     assert "only @maintainers can push" in pushed.stderr
 
 
-def test_only_an_admin_of_all_passes_a_rule_and_only_with_an_unfinished_copy(site, work, path):
+def test_restore_push_bypasses_rules_only_for_a_root_admin_at_a_temporary_path(site, work, path):
     site.client.rules.set(f"{path}/", "*", pushers=["@maintainers"])
     oid = work.commit("first")
     revs = f"{oid}\n".encode()
@@ -86,7 +86,7 @@ def test_only_an_admin_of_all_passes_a_rule_and_only_with_an_unfinished_copy(sit
 
 
 @pytest.mark.parametrize("role", ["write", "admin"])
-def test_a_dry_run_tells_who_is_no_pusher(site, path, app, oids, role):
+def test_dry_run_reports_that_the_caller_is_no_allowed_pusher(site, path, app, oids, role):
     pusher, other = (add_user(site.api, role, f"{path}/") for _ in range(2))
     site.client.rules.set(f"{path}/", "main", pushers=[pusher.user])
     site.client.rules.set(app, "*", pushers=["@nobody"])  # it does not cover the copy
@@ -140,7 +140,7 @@ def test_a_dry_run_refuses_a_rollback_as_the_node_does(
 @pytest.mark.parametrize(
     ("ref", "what"), [("refs/heads/trunk", "non-fast-forward"), ("HEAD", "another default branch")]
 )
-def test_a_dry_run_knows_the_rule_for_the_default_branch(
+def test_dry_run_reports_a_refusal_by_the_default_branch_rule(
     site, path, app, oids, monkeypatch, ref, what
 ):
     for name in (MAIN, "refs/heads/trunk"):
@@ -162,7 +162,7 @@ def test_a_dry_run_knows_the_rule_for_the_default_branch(
     assert refusal in refused.stdout + refused.stderr
 
 
-def test_a_rollback_that_is_a_fast_forward_passes_no_force(site, path, app, oids):
+def test_fast_forward_rollback_is_allowed_under_a_no_force_rule(site, path, app, oids):
     at = site.moment()
     site.set(app, MAIN, oids[0])
     site.client.rules.set(f"{path}/", "main", no_force=True)
@@ -170,7 +170,7 @@ def test_a_rollback_that_is_a_fast_forward_passes_no_force(site, path, app, oids
 
 
 @pytest.mark.parametrize("prune", [False, True])
-def test_an_admin_of_all_overrides_the_rules_to_roll_back(site, work, path, app, oids, prune):
+def test_root_admin_overrides_the_rules_to_roll_back(site, work, path, app, oids, prune):
     at, then, new = site.moment(), site.picture(app), f"{path}/new"
     key = site.client.repositories.rename(app, new).repository_id
     site.set(new, MAIN, oids[0])
@@ -198,7 +198,7 @@ def test_an_admin_of_all_overrides_the_rules_to_roll_back(site, work, path, app,
     assert site.picture(new) == bad
 
 
-def test_nobody_else_overrides_rules(site, path, app, oids):
+def test_only_a_root_admin_may_override_rules(site, path, app, oids):
     at, owner = site.moment(), add_user(site.api, "admin", f"{path}/").token
     site.set(app, MAIN, oids[0])
     site.client.rules.set(app, "main", pushers=["@maintainers"])
@@ -216,7 +216,7 @@ def test_nobody_else_overrides_rules(site, path, app, oids):
         assert refusal in str(answer.report())
 
 
-def test_the_node_refusal_names_the_option_only_where_it_helps(site, app, oids):
+def test_refusal_suggests_overriding_rules_only_if_that_would_help(site, app, oids):
     at = site.moment()
     site.set(app, MAIN, oids[0])
     drop(site, app, oids[1])
@@ -253,13 +253,13 @@ def test_a_dry_run_names_the_rules_that_it_cannot_check(site, path, app, oids):
     assert site.restore(*options)["notes"] == []
 
 
-def test_a_dry_run_refuses_a_folder_without_room_for_the_temporary_name(site, path, app):
+def test_dry_run_refuses_a_target_whose_temporary_path_would_be_too_long(site, path, app):
     site.client.repositories.create(app)
     long = "/".join([path, *["x" * 250] * 3, "x" * (250 - len(path)), "app"])
     assert "next: give another path with --as" in dry_run(site, app, site.moment(), "--as", long)
 
 
-def test_a_dry_run_knows_a_former_path(site, path, app):
+def test_dry_run_refuses_a_former_path_as_target_unless_the_caller_is_admin(site, path, app):
     former, renamed = f"{path}/former", f"{path}/renamed"
     for each in app, former:
         site.client.repositories.create(each)

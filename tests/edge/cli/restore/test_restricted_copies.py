@@ -42,7 +42,7 @@ def own_grants(site, path):
 
 
 @pytest.mark.parametrize("since", ["not archived", "archived", "deleted", "deleted just now"])
-def test_a_move_is_not_undone(site, app, since, monkeypatch):
+def test_restored_copy_keeps_the_access_restrictions_of_a_later_move(site, app, since, monkeypatch):
     at, moved = withdraw(site, app)
     site.client.rules.set(moved, "main", no_force=True)
     if since.startswith("deleted"):
@@ -65,14 +65,14 @@ def test_a_move_is_not_undone(site, app, since, monkeypatch):
     assert own_grants(site, app) == {"@dev": "read"}
 
 
-def test_a_caller_who_does_not_become_admin_is_told_what_is_left(site, path, app):
+def test_restore_by_a_non_admin_fails_and_names_the_unfinished_copy(site, path, app):
     token = mint(site.api, f"{path}/", add_user(site.api, "write", f"{path}/").token, write=True)
     said = site.refusal(app, site.moment(), "--as", f"{app}2", QUOREPO_TOKEN=token)
     (left,) = site.paths(f"{path}/pub/.restoring-")
     assert f"not an admin of the unfinished copy {left!r}" in said
 
 
-def test_a_deletion_withdraws_nothing_and_a_lowered_role_stays(site, path, app):
+def test_restore_after_a_deletion_keeps_a_lowered_role_and_adds_no_restriction(site, path, app):
     site.client.access.grant("@dev", "read", app)
     at = site.moment()
     site.client.repositories.delete(app)
@@ -83,7 +83,9 @@ def test_a_deletion_withdraws_nothing_and_a_lowered_role_stays(site, path, app):
 
 
 @pytest.mark.parametrize("role", ["write", "admin"])
-def test_another_folder_gives_its_access_except_to_the_withdrawn(site, path, app, role):
+def test_copy_in_another_folder_inherits_its_grants_except_for_revoked_subjects(
+    site, path, app, role
+):
     caller, copy = add_user(site.api, role, f"{path}/other/"), f"{path}/other/app"
     for subject in ("@anyone", "@guests"):
         site.client.access.grant(subject, "read", f"{path}/other/")
@@ -98,7 +100,7 @@ def test_another_folder_gives_its_access_except_to_the_withdrawn(site, path, app
     assert roles == ["none", "read"]
 
 
-def test_of_the_admins_only_the_caller_and_those_of_the_root_keep_access(site, path, app):
+def test_restricted_copy_keeps_admin_access_only_for_the_caller_and_root_admins(site, path, app):
     root, caller, other = add_user(site.api, "admin", "/"), add_user(site.api), add_user(site.api)
     for user in (caller, other):
         site.client.users.add_to_group("@owners", user.user)
@@ -115,7 +117,9 @@ def test_of_the_admins_only_the_caller_and_those_of_the_root_keep_access(site, p
     ("owner", "step"),
     [(Repositories, "create"), (Access, "grant"), (ObjectPush, "send"), (Repositories, "rename")],
 )
-def test_an_interruption_leaves_no_content_open(site, path, app, owner, step, monkeypatch):
+def test_interrupted_restore_exposes_no_content_to_revoked_users(
+    site, path, app, owner, step, monkeypatch
+):
     at, _ = withdraw(site, app)
     real = getattr(owner, step)
 

@@ -19,7 +19,7 @@ from quorepo.types import Revision
 @pytest.mark.parametrize(
     ("before", "found"), [((1, 2), (1, 1)), ((2, 2), (1, 1)), ((2, 3), (2, 2))]
 )
-def test_the_timeline_that_has_the_change_is_read(tmp_path, before, found):
+def test_revision_is_looked_up_in_the_timeline_that_contains_it(tmp_path, before, found):
     archive = Archive.open(str(tmp_path / "archive"), create=True)
     directory, storage = (ArchivedGroup(archive, tmp_path / str(n), n) for n in (0, 1))
     directory.apply(log_pb2.ReservePath(path="app", repository_id=REPOSITORY, group=1))
@@ -40,7 +40,7 @@ def test_the_timeline_that_has_the_change_is_read(tmp_path, before, found):
     assert (former.row.incarnation, former.row.counter) == found
 
 
-def test_a_revision_inside_a_shared_entry_has_the_earlier_members_and_their_pack(tmp_path):
+def test_restore_inside_a_batched_log_entry_has_the_earlier_pushes_and_their_pack(tmp_path):
     archive = Archive.open(str(tmp_path / "archive"), create=True)
     with ExitStack() as stack:
         site = ArchivedCluster(archive, tmp_path / "archive", tmp_path / "disk")

@@ -73,7 +73,7 @@ class Story:
             assert not [one for one in fetch_packs(log, plan_packs(rebuilt), folder) if one.fault]
 
 
-def test_the_backup_outlives_its_faults_and_never_holds_up_a_push(tmp_path):
+def test_backup_survives_archiver_and_store_faults_and_never_blocks_a_push(tmp_path):
     story = Story(tmp_path)
     with story.demo, story.client() as client:
         commands_tell_of_the_backup(story)

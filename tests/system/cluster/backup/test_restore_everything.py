@@ -61,7 +61,7 @@ def fill_work_tables(demo, folder):
     return check
 
 
-def test_the_rehearsal(tmp_path):
+def test_restored_cluster_has_refs_lfs_and_users_and_leaves_the_archive_unchanged(tmp_path):
     archive = tmp_path / "archive"
     backup = ["--set", f'backup.url="{archive.as_uri()}"']
     with Demo(tmp_path / "old", *backup, '--set=git.hidden_refs=["refs/a"]', nodes=1) as old:
@@ -108,7 +108,7 @@ def test_the_rehearsal(tmp_path):
     assert contents(archive) == before
 
 
-def test_an_empty_cluster_takes_a_repository_of_many_parts_and_the_archive(tmp_path):
+def test_empty_cluster_restores_a_repository_of_many_packs_and_continues_the_archive(tmp_path):
     with contextlib.closing(LostCluster(tmp_path)) as lost:
         head = lost.create_with_commits("app", 120)
         lost.save()
@@ -154,7 +154,7 @@ def serving(node):
 
 
 @pytest.mark.parametrize("way", ["bootstrap", "bootstrap_expect", "join"])
-def test_the_printed_steps_work_for_every_way_of_founding(tmp_path, way):
+def test_steps_printed_by_restore_work_for_every_bootstrap_method(tmp_path, way):
     with contextlib.closing(LostCluster(tmp_path)) as lost:
         lost.create_with_commits("app", 1)
         lost.save()

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.system
 PATH = "team/app"
 
 
-def test_a_moment_comes_back_after_a_consolidation_and_a_prune(tmp_path):
+def test_point_in_time_restore_works_after_a_consolidation_and_a_prune(tmp_path):
     work = LfsTree(tmp_path / "work")
     archive = (tmp_path / "archive").as_uri()
     options = f"--set=backup.url={archive}", "--set=storage.sweep_interval_s=1"

@@ -315,7 +315,7 @@ POINTS_SLOW = [(name, way, (pytest.mark.slow,)) for name, way in SLOW.items()]
     ("name", "way"),
     [pytest.param(name, way, marks=marks) for name, way, marks in (*POINTS, *POINTS_SLOW)],
 )
-def test_killed_there_and_started_again_nothing_is_lost(
+def test_kill_at_each_failpoint_and_restart_loses_nothing(
     cluster: Cluster, tmp_path: Path, name: str, way: str
 ) -> None:
     demo = cluster.demo
@@ -339,7 +339,7 @@ def test_killed_there_and_started_again_nothing_is_lost(
 
 @pytest.mark.expects_traceback(r"FatalError: .*failpoint")
 @pytest.mark.parametrize("name", ["journal.sync.before_fsync", "state.apply.before_commit"])
-def test_a_disk_error_ends_the_node_and_it_is_not_started_by_itself_again(
+def test_disk_error_stops_the_node_and_blocks_restarts_until_cleared(
     cluster: Cluster, tmp_path: Path, name: str
 ) -> None:
     demo = cluster.demo
@@ -370,7 +370,7 @@ def test_a_disk_error_ends_the_node_and_it_is_not_started_by_itself_again(
     cluster.check(tmp_path)
 
 
-def test_every_failpoint_is_killed_somewhere() -> None:
+def test_every_failpoint_has_a_test() -> None:
     """A new failpoint fails here until a test names it, or a module whose list is made by itself
     does."""
     named = "\n".join(path.read_text() for path in sorted((ROOT / "tests").rglob("*.py")))

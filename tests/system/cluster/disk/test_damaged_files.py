@@ -305,7 +305,7 @@ def are_repaired(site, cells):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut"])  # a mapping then causes SIGBUS, as a bad sector does
-def test_the_edge_or_front_that_dies_of_a_bad_block_has_it_repaired(site, fault):
+def test_damaged_pack_is_repaired_after_it_crashes_the_serving_process(site, fault):
     client = lfs_at(site.demo, FOLLOWER, "pack")
 
     def reads(file):
@@ -358,7 +358,9 @@ def test_a_node_does_not_start_from_a_damaged_vital_file(site, chance, tmp_path,
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.expects_traceback("CURRENT|Input/output error")
-def test_a_running_node_loses_no_push_and_returns_as_advised(site, chance, fault):
+def test_damaged_vital_file_on_a_running_node_loses_no_push_and_the_advice_works(
+    site, chance, fault
+):
     name = VICTIMS[(SEED + FAULTS.index(fault) + 1) % 2]
     demo, node = site.demo, site.demo.nodes[name]
     eventually(lambda: site.files(name, "standing"), what="standing.json")

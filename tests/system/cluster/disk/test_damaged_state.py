@@ -95,7 +95,7 @@ def wait_for_refusal(url):
     eventually(lambda: "state is damaged" in git("ls-remote", url, check=False).stderr)
 
 
-def test_a_lost_write_serves_no_old_ref_and_is_repaired(demo, work, path):
+def test_lost_disk_write_serves_no_stale_ref_and_is_repaired(demo, work, path):
     old = work.head()
     stop(demo, "n3")
     state = state_of(demo, "n3")
@@ -146,7 +146,7 @@ def test_a_running_leader_admits_no_disabled_user_while_a_third_node_is_down(dem
 
 
 @pytest.mark.expects_traceback("leaves a gap|lost entries")  # a restart applies them again
-def test_a_state_that_goes_back_admits_no_disabled_user(demo, path, tmp_path):
+def test_rolled_back_state_database_admits_no_disabled_user(demo, path, tmp_path):
     demo.cli("user", "add", "returner", "--save-token", str(tmp_path / "token"))
     demo.cli("access", "grant", "returner", "write", path)
     url = demo.url("n3", path).replace(demo.token, (tmp_path / "token").read_text().strip())
@@ -167,7 +167,7 @@ def test_a_state_that_goes_back_admits_no_disabled_user(demo, path, tmp_path):
 
 
 @pytest.mark.slow
-def test_damaged_voters_copy_the_state_that_health_names_once_it_is_accepted(demo, work, path):
+def test_damaged_voters_copy_the_state_of_the_node_that_the_operator_accepts(demo, work, path):
     for name in demo.nodes:
         stop(demo, name)
         edit(state_of(demo, name), "UPDATE transactions SET actor = ?", name)
@@ -193,7 +193,7 @@ def test_damaged_voters_copy_the_state_that_health_names_once_it_is_accepted(dem
 
 
 @pytest.mark.slow
-def test_a_dispute_ends_when_the_distrusted_state_is_moved_aside(demo, work, path, tmp_path):
+def test_state_mismatch_is_repaired_once_the_wrong_state_is_moved_aside(demo, work, path, tmp_path):
     stop(demo, "n3")
     demo.restart("n3", **planted(tmp_path / "bug", WRONG_APPLY))
     wait_until_ready(demo, "n3")
@@ -275,7 +275,7 @@ def test_a_bug_in_apply_is_outvoted_and_a_tie_discards_nothing(demo, work, path,
     assert refs_of(demo.url("n3", path))["refs/heads/wrong"] == commit
 
 
-def test_a_bug_in_the_sums_replaces_no_state_and_the_cluster_recovers(demo, work, path, tmp_path):
+def test_checksum_bug_replaces_no_state_and_the_cluster_recovers(demo, work, path, tmp_path):
     bug = planted(tmp_path / "bug", WRONG_SUMS)
     for name in demo.nodes:
         stop(demo, name)
@@ -364,7 +364,7 @@ def test_a_crash_during_a_repair_loses_nothing(demo, work, path, point):
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("fault", ["zeroed page", "flipped bit", "cut file"])
 @pytest.mark.parametrize("group", [DIRECTORY, STORAGE])
-def test_bytes_that_change_under_a_running_node_are_repaired(demo, work, path, role, fault, group):
+def test_state_corrupted_under_a_running_node_is_repaired(demo, work, path, role, fault, group):
     rng = random.Random(f"{role} {fault} {group}")
     lead(demo, "n3" if role == "leader" else "n1")
     state = state_of(demo, "n3", group)
@@ -387,7 +387,7 @@ def test_bytes_that_change_under_a_running_node_are_repaired(demo, work, path, r
     wait_until_equal(demo)
 
 
-def test_a_single_node_serves_the_rest_until_its_operator_accepts_the_state(tmp_path, work):
+def test_single_node_serves_undamaged_repositories_until_its_state_is_accepted(tmp_path, work):
     with Demo(tmp_path / "demo", nodes=1) as demo:
         work.commit("first")
         branches = [f"main:refs/heads/{letter}{n}" for letter in "az" for n in range(1000)]

@@ -155,7 +155,7 @@ def _lead(disks: SmallDisks, name: str) -> None:
     assert not any(transfer.problem for transfer in transfers), transfers
 
 
-def test_a_disk_without_a_free_byte_votes_and_reads_go_on(
+def test_node_with_a_completely_full_disk_still_votes_and_serves_reads(
     disks: SmallDisks, work: WorkTree, tmp_path: Path
 ) -> None:
     """Each term needs a vote file, and what comes free for it is taken by somebody else again."""
@@ -237,7 +237,9 @@ def _health(demo: Demo) -> dict:
     return json.loads(demo.cli("cluster", "health", "-o", "json", check=False).stdout)
 
 
-def test_the_steps_of_health_lead_out_of_a_full_cluster(disks: SmallDisks, work: WorkTree) -> None:
+def test_following_the_health_advice_recovers_a_cluster_with_full_disks(
+    disks: SmallDisks, work: WorkTree
+) -> None:
     work.commit("large", {"large": os.urandom(12 * MIB)})
     work.git("push", "--quiet", disks.url("n1", "full/large"), "main")
     disks.cli("user", "add", "mallory")

@@ -17,7 +17,7 @@ def serves(demo: Demo, name: str) -> bool:
     return git("ls-remote", demo.url(name, "kept/repo"), check=False).returncode == 0
 
 
-def test_replica_that_was_replaced_is_refused_by_name(
+def test_old_disk_of_a_replaced_replica_is_refused(
     own_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     demo = own_cluster

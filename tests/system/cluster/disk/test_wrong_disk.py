@@ -255,7 +255,9 @@ def test_disk_of_a_newer_format_is_refused_at_start(reused_cluster: Demo, work: 
     eventually(lambda: serves(demo, "n3"), timeout_s=60, what="n3 is back with its own disk")
 
 
-def test_disk_of_another_cluster_meets_nobody(reused_cluster: Demo, work: WorkTree) -> None:
+def test_node_with_the_disk_of_another_cluster_is_refused(
+    reused_cluster: Demo, work: WorkTree
+) -> None:
     demo = reused_cluster
     work.commit("first")
     push(demo, work, "n1")

@@ -16,7 +16,7 @@ _FURTHER = 30  # ports, more than a demo of three nodes takes
 
 
 @pytest.mark.parametrize("known_by", ["peers", "join"])
-def test_a_cluster_whose_addresses_all_changed_finds_itself(
+def test_cluster_reconnects_after_all_addresses_change(
     tmp_path: Path, work: WorkTree, known_by: str
 ) -> None:
     """By what the operator put into the configurations; each called the old addresses for ever."""

@@ -56,7 +56,7 @@ def kill_all(demo):
 
 
 @pytest.mark.expects_traceback("simulated bug|cannot be applied")
-def test_a_failing_entry_is_exported_around_and_then_dropped(tmp_path, work):
+def test_entry_that_cannot_be_applied_allows_an_export_and_is_dropped_by_recovery(tmp_path, work):
     (tmp_path / "sitecustomize.py").write_text(BUG)
     python_path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
     demo = Demo(tmp_path / "demo")
@@ -82,7 +82,9 @@ def test_a_failing_entry_is_exported_around_and_then_dropped(tmp_path, work):
         assert branches(demo.url(name, PATH)) == {"before", "after"}
 
 
-def test_machines_from_snapshots_lose_no_push_of_either_history(own_cluster, work, tmp_path):
+def test_restoring_machines_from_snapshots_loses_no_push_of_either_diverged_history(
+    own_cluster, work, tmp_path
+):
     demo = own_cluster
     cluster_id = demo.status("n1")["cluster_id"]
     push(demo, work, "n1", "first")

@@ -90,7 +90,7 @@ def test_all_nodes_serve_again_after_the_link_between_the_two_leaders_is_cut(thr
 
 
 @pytest.mark.slow
-def test_every_node_names_a_one_way_firewall_and_none_promises_a_failover(three):
+def test_every_node_reports_a_one_way_firewall_and_none_claims_fault_tolerance(three):
     with three.firewall("n2", "n3"):
         for asked in THREE:
             blocked = ["n2 cannot connect to n3, although both are running"]
@@ -101,7 +101,7 @@ def test_every_node_names_a_one_way_firewall_and_none_promises_a_failover(three)
 
 
 @pytest.mark.slow
-def test_five_voters_follow_their_links(tmp_path):
+def test_leadership_and_readiness_of_five_voters_adapt_to_broken_links(tmp_path):
     work = WorkTree(tmp_path / "work")
     with cluster_at_sites(tmp_path, voters=FIVE) as sites:
         with sites.broken_links(("n5", "n2"), ("n5", "n3"), ("n5", "n4")):

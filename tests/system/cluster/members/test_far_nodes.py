@@ -29,7 +29,7 @@ def wait_for_problems(sites, name, *kinds):
     return eventually(found)
 
 
-def test_a_far_leader_is_told_and_a_restart_hands_over_to_the_near_node(tmp_path):
+def test_distant_leader_is_reported_and_a_stopping_leader_hands_over_to_a_near_node(tmp_path):
     # If the link became slow later, health could know that seconds before the leader does.
     with cluster_at_sites(tmp_path, far="n1 n2 | n3") as sites:
         sites.lead("n3")
@@ -55,7 +55,7 @@ def test_the_leadership_returns_to_the_preferred_node(tmp_path):
         wait_for_problems(sites, "n2")
 
 
-def test_a_node_connects_at_a_round_trip_of_a_second_and_is_slow_but_not_silent(tmp_path):
+def test_node_with_a_one_second_round_trip_stays_connected_and_is_reported_as_slow(tmp_path):
     with cluster_at_sites(tmp_path, settings={"cluster.preferred_leaders": '["n1"]'}) as sites:
         sites.kill("n3")
         sites.link("n1 n2 | n3", rtt_s=1.0)
@@ -72,7 +72,7 @@ def test_a_node_connects_at_a_round_trip_of_a_second_and_is_slow_but_not_silent(
 @pytest.mark.parametrize(
     ("far", "kinds"), [("n1", {"link_slow"}), ("n3", {"link_slow", "node_slow", "next_failure"})]
 )
-def test_a_narrow_link_is_named_at_the_leader_and_at_a_follower(tmp_path, far, kinds):
+def test_low_bandwidth_link_of_a_leader_or_follower_is_reported(tmp_path, far, kinds):
     work = WorkTree(tmp_path / "work")
     work.commit("large", {"noise": os.urandom(12_000_000)})
     with ThreadPoolExecutor() as pool, cluster_at_sites(tmp_path) as sites:
@@ -85,7 +85,7 @@ def test_a_narrow_link_is_named_at_the_leader_and_at_a_follower(tmp_path, far, k
         assert "peer disconnected" not in sites.log(far)
 
 
-def test_the_tools_tell_the_truth_when_the_leader_dies_during_a_slow_copy(tmp_path):
+def test_health_explains_the_outage_when_the_leader_dies_during_a_slow_pack_copy(tmp_path):
     work = WorkTree(tmp_path / "work")
     work.commit("small")
     with cluster_at_sites(tmp_path) as sites:

@@ -52,7 +52,7 @@ def purge_and_wait(demo, client, path, *names):
     eventually(lambda: not any(folder.exists() for folder in folders))
 
 
-def test_a_learner_follows_purges_and_serves_reads_with_their_age(tmp_path, work):
+def test_learner_applies_purges_and_reports_the_staleness_of_its_reads(tmp_path, work):
     options = ("--set", "storage.sweep_interval_s=0.5")
     with Demo(tmp_path / "demo", *options, nodes=2, base_port=free_base_port(3)) as demo:
         work.commit("first")

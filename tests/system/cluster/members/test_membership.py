@@ -51,7 +51,7 @@ class Pusher(threading.Thread):
                 self.acknowledged.append(f"refs/heads/b{number}")
 
 
-def test_a_node_comes_and_the_leader_goes_under_pushes(demo: Demo, work: WorkTree) -> None:
+def test_adding_a_node_and_removing_the_leader_loses_no_push(demo: Demo, work: WorkTree) -> None:
     demo.prepare("n4")
     demo.restart("n4")
     pusher = Pusher(demo, work, "n2")
@@ -90,7 +90,9 @@ def test_a_node_comes_and_the_leader_goes_under_pushes(demo: Demo, work: WorkTre
     "step",
     [pytest.param(s, marks=() if s == "after_promote" else pytest.mark.slow) for s in STEPS],
 )
-def test_a_leader_killed_in_the_middle_of_a_step(demo: Demo, work: WorkTree, step: str) -> None:
+def test_membership_change_completes_after_the_leader_is_killed_at_any_step(
+    demo: Demo, work: WorkTree, step: str
+) -> None:
     work.commit("first")
     work.git("push", "-q", demo.url("n2", "team/repo"), "main")
     demo.prepare("n4")
@@ -119,7 +121,9 @@ def test_a_leader_killed_in_the_middle_of_a_step(demo: Demo, work: WorkTree, ste
     work.git("push", "-q", demo.url("n4", "team/repo"), "main")
 
 
-def test_a_newcomer_reads_a_log_whose_members_are_all_gone(tmp_path: Path, work: WorkTree) -> None:
+def test_new_node_catches_up_from_a_log_whose_original_members_were_removed(
+    tmp_path: Path, work: WorkTree
+) -> None:
     """At the entry that names the pack its log knows only nodes that do not run any more."""
     with Demo(tmp_path / "demo", nodes=1, base_port=free_base_port(4)) as demo:
         add_node(demo, "n2", "n1")

@@ -66,7 +66,7 @@ def votes(demo: Demo, ask: str, *names: str) -> None:
     )  # fmt: skip
 
 
-def test_two_nodes_added_at_once_and_one_of_them_twice(demo: Demo, work: WorkTree) -> None:
+def test_concurrent_and_duplicate_node_adds_add_each_node_once(demo: Demo, work: WorkTree) -> None:
     push(demo, work, "n1", "refs/heads/first")
     for name in ("n4", "n5"):
         start_newcomer(demo, name)
@@ -104,7 +104,7 @@ def test_two_nodes_added_at_once_and_one_of_them_twice(demo: Demo, work: WorkTre
 
 
 @pytest.mark.slow
-def test_a_newcomer_that_dies_counts_for_nothing_and_goes_on_when_it_is_back(
+def test_new_node_that_dies_blocks_no_push_and_finishes_joining_after_a_restart(
     demo: Demo, work: WorkTree
 ) -> None:
     """It is killed before its first answer to the leader; no write waits for it."""
@@ -132,9 +132,7 @@ def test_a_newcomer_that_dies_counts_for_nothing_and_goes_on_when_it_is_back(
     assert refs_of(demo.url("n4", PATH))["refs/heads/with-it"] == oid
 
 
-def test_a_newcomer_that_never_comes_back_is_taken_back_and_leaves_nothing(
-    demo: Demo, work: WorkTree
-) -> None:
+def test_cancelled_add_of_a_dead_node_leaves_no_trace(demo: Demo, work: WorkTree) -> None:
     push(demo, work, "n1", "refs/heads/first")
     start_newcomer(demo, "n4", QUOREPO_FAILPOINTS="raft.append.before_reply=kill")
     wait_until_waiting(demo, "n4", "n1")

@@ -28,9 +28,7 @@ NAMES = ["n1", "n2", "n3"]
 
 
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here (unshare --mount)")
-def test_a_newcomer_without_space_is_not_promoted_and_is_once_it_has_space(
-    tmp_path: Path, work: WorkTree
-) -> None:
+def test_new_node_is_promoted_only_once_it_has_disk_space(tmp_path: Path, work: WorkTree) -> None:
     with Demo(tmp_path / "demo", base_port=free_base_port(4)) as demo:
         work.commit("large", {"data": os.urandom(10 * MIB).hex()})
         work.git("push", "-q", demo.url("n1", PATH), "main")
@@ -132,7 +130,7 @@ def everywhere(machines: Machines, ref: str, oid: str) -> None:
 
 
 @pytest.mark.parametrize("cut", ["n1", pytest.param("n4", marks=pytest.mark.slow)])
-def test_the_network_is_cut_in_the_middle_of_a_promotion(
+def test_promotion_completes_despite_a_network_partition(
     machines: Machines, tmp_path: Path, cut: str
 ) -> None:
     """The leader stands still right before it gives n4 the vote; then it, or n4, is cut off and the

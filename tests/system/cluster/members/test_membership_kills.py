@@ -90,7 +90,7 @@ def has(demo: Demo, name: str, wanted: dict[str, str]) -> bool:
     slow_but("after_add", "before_remove", "after_remove", "before_add", "before_promote",
              "after_promote"),
 )  # fmt: skip
-def test_a_replaced_node_whose_leader_dies(
+def test_node_replacement_completes_after_the_leader_is_killed(
     demo: Demo, work: WorkTree, pushed: dict[str, str], step: str
 ) -> None:
     """n3 comes on an empty disk: its old replica goes first, the new one learns, then votes."""
@@ -105,7 +105,7 @@ def test_a_replaced_node_whose_leader_dies(
 
 
 @pytest.mark.slow
-def test_a_replaced_node_whose_leaders_die_in_every_group(
+def test_node_replacement_completes_after_the_leaders_of_all_groups_are_killed(
     demo: Demo, work: WorkTree, pushed: dict[str, str]
 ) -> None:
     """Its old replica has gone everywhere and the new one is nowhere: n3 was an outsider once."""
@@ -131,7 +131,7 @@ def test_a_replaced_node_whose_leaders_die_in_every_group(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["after_remove", "before_remove", "before_end", "after_end"])
-def test_a_newcomer_that_is_taken_back_while_the_leader_dies(
+def test_cancelling_a_node_add_completes_after_the_leader_is_killed(
     demo: Demo, work: WorkTree, pushed: dict[str, str], step: str
 ) -> None:
     start_newcomer(demo, "n4", QUOREPO_FAILPOINTS="raft.append.before_reply=kill")
@@ -151,7 +151,7 @@ def test_a_newcomer_that_is_taken_back_while_the_leader_dies(
     "step",
     slow_but("before_transfer", "after_transfer", "before_mark", "after_mark"),
 )
-def test_a_node_that_is_drained_while_the_leader_dies(
+def test_drain_completes_after_the_leader_is_killed(
     demo: Demo, work: WorkTree, pushed: dict[str, str], step: str
 ) -> None:
     """`transfer` is a step of the node that is drained, `mark` one of whoever leads."""
@@ -180,7 +180,7 @@ def test_a_node_that_is_drained_while_the_leader_dies(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["before_promote", "after_promote", "before_end"])
-def test_a_learner_that_is_promoted_while_the_leader_dies(
+def test_learner_promotion_completes_after_the_leader_is_killed(
     demo: Demo, work: WorkTree, pushed: dict[str, str], step: str
 ) -> None:
     """The command is asked of the node that dies, and waits until it is back."""

@@ -47,7 +47,7 @@ def refused(demo: Demo, *command: str, planned: bool = True) -> str:
     return process.stderr
 
 
-def test_what_cannot_be_done_to_the_members_is_refused(cluster: Demo) -> None:
+def test_invalid_membership_changes_are_refused(cluster: Demo) -> None:
     before, known = configurations(cluster, "n1"), history(cluster)
     address = peer_address(cluster, "n2")
     cases: list[tuple[tuple[str, ...], str]] = [
@@ -82,7 +82,7 @@ def test_what_cannot_be_done_to_the_members_is_refused(cluster: Demo) -> None:
     assert history(cluster) == known
 
 
-def test_nobody_is_removed_without_a_yes_and_a_rehearsal_changes_nothing(cluster: Demo) -> None:
+def test_node_remove_needs_confirmation_and_a_dry_run_changes_nothing(cluster: Demo) -> None:
     before = configurations(cluster, "n1")
     asked = refused(cluster, "node", "remove", "n3")
     assert ARITHMETIC in asked
@@ -101,7 +101,9 @@ def test_nobody_is_removed_without_a_yes_and_a_rehearsal_changes_nothing(cluster
     assert set(members(cluster, "n1").values()) == {"voter"}
 
 
-def test_what_would_cost_the_majority_needs_force_and_the_typed_name(own_cluster: Demo) -> None:
+def test_removal_that_would_lose_the_majority_needs_force_and_the_cluster_name(
+    own_cluster: Demo,
+) -> None:
     """With n3 dead, n2 is one of the two that decide."""
     demo = own_cluster
     demo.kill("n3")
@@ -141,7 +143,7 @@ def test_what_would_cost_the_majority_needs_force_and_the_typed_name(own_cluster
     assert members(demo, "n1") == {"n1": "voter", "n3": "voter"}
 
 
-def test_a_dead_founder_goes_without_force_and_does_not_let_itself_in(
+def test_dead_initial_member_is_removed_without_force_and_cannot_rejoin_by_itself(
     own_cluster: Demo,
 ) -> None:
     """All nodes still list it in cluster.peers, and it still has its certificate."""
@@ -167,7 +169,7 @@ def test_a_dead_founder_goes_without_force_and_does_not_let_itself_in(
     assert members(demo, "n1") == dict.fromkeys(("n1", "n2", "n3"), "voter")
 
 
-def test_a_node_tells_all_about_itself(cluster: Demo) -> None:
+def test_node_info_shows_membership_readiness_and_groups(cluster: Demo) -> None:
     told = json.loads(cluster.cli("node", "info", "n2", "-o", "json", node="n1").stdout)
     assert (told["name"], told["member"], told["ready"]) == ("n2", "voter", True)
     assert [(g["group"], g["votes"], g["percent"]) for g in told["groups"]] == [

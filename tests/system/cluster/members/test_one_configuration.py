@@ -92,7 +92,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         nodes.stop(*nodes.running)
 
 
-def test_five_start_at_once_and_shrink_to_three(nodes: Nodes) -> None:
+def test_five_nodes_bootstrap_at_once_and_shrink_to_three(nodes: Nodes) -> None:
     refused = nodes.cli(0, *SHRINK, "--to=2")
     assert (refused.returncode, "2 voters would stay" in refused.stderr) == (REFUSED, True)
     assert "no member is named 'm'" in nodes.cli(0, *SHRINK, "--to=3", "--prefix=m").stderr
@@ -113,7 +113,7 @@ def test_five_start_at_once_and_shrink_to_three(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_a_later_node_is_replaced_removed_and_added_again(nodes: Nodes) -> None:
+def test_non_bootstrap_node_can_be_replaced_removed_and_added_again(nodes: Nodes) -> None:
     nodes.lose_volume(3)
     nodes.start(3)
     nodes.wait_for(3, "waiting to be replaced")
@@ -146,7 +146,9 @@ def test_a_later_node_is_replaced_removed_and_added_again(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_empty_founders_wait_and_then_join_a_recovered_later_node(nodes: Nodes) -> None:
+def test_wiped_bootstrap_nodes_wait_and_then_join_a_recovered_non_bootstrap_node(
+    nodes: Nodes,
+) -> None:
     """No Kubernetes API answers, and no member needs one."""
     assert nodes.cli(3, "repo", "create", "kept").returncode == 0
     cluster_id = json.loads(nodes.cli(3, "status", "-o", "json").stdout)["cluster_id"]

@@ -46,7 +46,7 @@ def is_voter(demo: Demo, ask: str, name: str) -> bool:
     return name in voters(demo, ask)
 
 
-def test_two_of_three_are_lost_under_pushes_and_the_survivor_goes_on(
+def test_survivor_is_recovered_after_two_of_three_nodes_are_lost_under_pushes(
     tmp_path: Path, work: WorkTree
 ) -> None:
     """Until three vote again: one that comes back on an empty disk, and one that is new."""
@@ -140,7 +140,7 @@ def _three_vote_again(demo: Demo, work: WorkTree, survivor: str) -> None:
     assert "refs/heads/after" in refs(demo, "n2")
 
 
-def test_recovery_that_is_killed_at_any_step_is_ended_by_the_next_and_no_node_starts_over_it(
+def test_killed_recovery_blocks_node_start_until_a_rerun_completes_it(
     own_cluster: Demo, work: WorkTree
 ) -> None:
     demo = own_cluster
@@ -201,7 +201,9 @@ def test_a_copy_of_one_node_brings_the_cluster_back_when_all_disks_are_gone(
     eventually(lambda: voters(demo, "n3") == set(demo.nodes), timeout_s=60, what="three vote again")
 
 
-def test_only_the_longest_log_goes_on(own_cluster: Demo, work: WorkTree, tmp_path: Path) -> None:
+def test_recovery_is_refused_if_another_survivor_has_a_longer_log(
+    own_cluster: Demo, work: WorkTree, tmp_path: Path
+) -> None:
     demo = own_cluster
     work.commit("first")
     work.git("push", "--quiet", demo.url("n1", PATH), "main")

@@ -145,6 +145,6 @@ def check_the_old_disk_is_out(demo: Demo, work: WorkTree, disk: Path, old: str, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("transcript", [replace_dead.main, lost_majority.main])
-def test_the_recoveries_of_the_manual_work(transcript: Callable[[], int]) -> None:
+def test_documented_recovery_procedures_work(transcript: Callable[[], int]) -> None:
     """docs/recovery.md: each command ends with the expected exit code."""
     assert transcript() == 0

@@ -115,7 +115,7 @@ def test_all_replicas_switch_to_one_pack_of_the_same_objects(
     assert "nothing to merge" in demo.cli("repo", "optimize", path).stdout
 
 
-def test_pushes_and_clones_go_on_during_consolidations(
+def test_pushes_and_clones_continue_during_consolidations(
     cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     demo, path = cluster, "upkeep/busy"
@@ -172,7 +172,9 @@ def eager(tmp_path: Path) -> Iterator[Demo]:
         yield demo
 
 
-def test_leader_keeps_the_packs_few_by_itself(eager: Demo, work: WorkTree, tmp_path: Path) -> None:
+def test_leader_consolidates_packs_automatically(
+    eager: Demo, work: WorkTree, tmp_path: Path
+) -> None:
     demo, path = eager, "upkeep/eager"
     push_many(demo, work, path, 20)
     repository_id = repository_id_of(demo, path)
@@ -193,7 +195,7 @@ def test_leader_keeps_the_packs_few_by_itself(eager: Demo, work: WorkTree, tmp_p
     check_replicas(demo, path, second)
 
 
-def test_leader_prunes_by_itself_while_pushes_go_on(work: WorkTree, tmp_path: Path) -> None:
+def test_leader_prunes_automatically_while_pushes_continue(work: WorkTree, tmp_path: Path) -> None:
     options = (
         "--set", "storage.consolidation_interval_s=0.3", "--set", "storage.prune_interval_s=0.5",
         "--set", "storage.prune_grace_s=0",
@@ -294,7 +296,7 @@ def test_death_between_the_switch_and_the_move_of_files_is_repaired(
     assert len(retired_of(demo.nodes[victim]) - retired) == 5
 
 
-def test_node_that_was_away_gets_removed_packs_from_the_others(
+def test_node_that_was_down_catches_up_across_a_consolidation(
     reused_cluster: Demo, work: WorkTree
 ) -> None:
     demo, path = reused_cluster, "upkeep/away"
@@ -337,7 +339,7 @@ def test_prune_removes_unreachable_objects_from_every_replica(
 
 
 @pytest.mark.parametrize("asked", ["leader", "follower"])
-def test_prune_finds_its_place_between_pushes(
+def test_prune_completes_during_continuous_pushes(
     cluster: Demo, work: WorkTree, tmp_path: Path, asked: str
 ) -> None:
     demo, path = cluster, f"upkeep/between-{asked}"
@@ -363,7 +365,7 @@ def test_prune_finds_its_place_between_pushes(
     assert not any(line.startswith(gone) for line in after)
 
 
-def test_prune_of_everything_leaves_no_pack_and_pushes_go_on(
+def test_prune_of_all_objects_leaves_no_pack_and_later_pushes_work(
     cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     demo, path = cluster, "upkeep/empty"
@@ -442,7 +444,9 @@ def test_wrong_replacement_is_refused_by_every_replica(cluster: Demo, work: Work
     assert before < check_replicas(demo, path, node)
 
 
-def test_stale_replacement_is_a_typed_refusal(cluster: Demo, work: WorkTree) -> None:
+def test_stale_pack_replacement_is_refused_with_packs_changed(
+    cluster: Demo, work: WorkTree
+) -> None:
     demo, path = cluster, "upkeep/stale"
     push_many(demo, work, path, 3)
     leader = demo.leader(STORAGE)

@@ -63,7 +63,7 @@ def leak(demo, work, tmp_path):
 
 
 @pytest.mark.timeout(600)
-def test_the_page_removes_a_secret_from_nodes_tier_and_backup(tmp_path, work):
+def test_documented_steps_remove_a_secret_from_nodes_tier_and_backup(tmp_path, work):
     rewrite, plan, erase, expire, purge = (b for _, b in shell_blocks("docs/leaked-secret.md"))
     tier, backup = tmp_path / "tier", tmp_path / "backup"
     options = [f"--set={store.name}.url={store.as_uri()}" for store in (tier, backup)]

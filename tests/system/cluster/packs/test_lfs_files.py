@@ -94,7 +94,7 @@ def peaks_mib(demo: Demo) -> dict[str, int]:
     return peaks
 
 
-def test_a_file_that_equals_a_pack_is_another_thing_to_verify_fork_and_purge(
+def test_lfs_file_identical_to_a_pack_is_verified_forked_and_purged_separately(
     cluster: Demo, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     work.commit("first", {"file": os.urandom(200_000)})
@@ -129,7 +129,7 @@ def test_a_file_that_equals_a_pack_is_another_thing_to_verify_fork_and_purge(
     clone(cluster.url("n3", path), tmp_path / "clone")
 
 
-def test_a_large_file_reaches_the_voters_while_it_arrives_and_holds_nobody_up(
+def test_large_upload_streams_to_the_voters_and_blocks_no_other_write(
     cluster: Demo, work: WorkTree, path: str
 ) -> None:
     content = os.urandom(8 * MIB)
@@ -180,7 +180,7 @@ def test_no_upload_waits_for_a_learner_that_hangs(reused_cluster: Demo, path: st
     demo.cli("node", "promote", learner, "--yes", node=leader)
 
 
-def test_nodes_catch_up_and_the_leader_may_die_between_upload_and_entry(
+def test_lagging_node_catches_up_and_an_upload_survives_a_leader_kill(
     reused_cluster: Demo, path: str
 ) -> None:
     demo = reused_cluster
@@ -228,7 +228,7 @@ def test_nodes_catch_up_and_the_leader_may_die_between_upload_and_entry(
         ),
     ],
 )
-def test_a_node_that_is_killed_while_it_stores_a_file_has_it_later(
+def test_node_killed_while_storing_an_lfs_file_gets_it_after_a_restart(
     reused_cluster: Demo, path: str, failpoint: str, takes_upload: bool, size: int
 ) -> None:
     demo, content = reused_cluster, os.urandom(size)
@@ -249,7 +249,7 @@ def test_a_node_that_is_killed_while_it_stores_a_file_has_it_later(
 
 
 @pytest.mark.slow
-def test_beside_a_huge_upload_pushes_go_on_and_no_memory_grows(
+def test_huge_upload_blocks_no_push_and_uses_bounded_memory(
     own_cluster: Demo, work: WorkTree, path: str, pytestconfig: pytest.Config
 ) -> None:
     demo, lfs, block = own_cluster, lfs_at(own_cluster, "n1", path), os.urandom(MIB - 8)

@@ -24,7 +24,7 @@ def retired(data_dir):
 
 
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here (unshare --mount)")
-def test_merged_packs_go_before_a_push_is_refused(tmp_path, work):
+def test_merged_packs_are_freed_before_a_push_is_refused_for_disk_space(tmp_path, work):
     settings = [f"storage.reserve_bytes={RESERVE}", "storage.consolidate=false"]
     settings += [f"backup.url={(tmp_path / 'backup').as_uri()}"]
     options = [f"--set={one}" for one in settings]
@@ -51,7 +51,7 @@ def test_merged_packs_go_before_a_push_is_refused(tmp_path, work):
         assert "gap" not in demo.cli("backup", "status").stdout
 
 
-def test_a_short_disk_frees_merged_packs_by_itself_unless_the_sweep_is_off(tmp_path, work):
+def test_low_disk_space_frees_merged_packs_unless_the_sweep_is_off(tmp_path, work):
     with Demo(tmp_path / "demo", nodes=1) as demo:
         data_dir, short = demo.nodes["n1"].data_dir, {"QUOREPO_STORAGE__RESERVE_BYTES": str(2**60)}
         for _ in range(2):

@@ -45,7 +45,7 @@ def test_a_lost_pack_is_fetched_from_another_node(reused_cluster: Demo, work: Wo
     )  # fmt: skip
 
 
-def test_a_fork_of_what_a_running_node_lost_leaves_it_running_and_heals_both(
+def test_forking_a_repository_with_a_lost_pack_repairs_both_without_a_crash(
     reused_cluster: Demo, work: WorkTree
 ) -> None:
     """Each start ended at the entry of the fork."""
@@ -73,7 +73,7 @@ def lacking(demo: Demo) -> dict[str, Any]:
     return node if node["packs_total"] else {}
 
 
-def test_status_shows_how_far_the_repair_is_and_a_killed_node_goes_on_with_it(
+def test_status_shows_repair_progress_and_the_repair_resumes_after_a_kill(
     own_cluster: Demo, work: WorkTree
 ) -> None:
     """At a fourth of a pack in three seconds there is time to look, and to kill it in between."""
@@ -108,7 +108,7 @@ def test_status_shows_how_far_the_repair_is_and_a_killed_node_goes_on_with_it(
 
 
 @pytest.mark.parametrize("by", ["the log", "a snapshot"])
-def test_a_pack_that_nobody_has_any_more_keeps_no_newcomer_out(
+def test_pack_lost_on_all_nodes_does_not_block_adding_a_node(
     tmp_path: Path, work: WorkTree, by: str
 ) -> None:
     """Nobody could be added to a node that had survived alone with one damaged pack."""

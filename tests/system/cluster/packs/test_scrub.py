@@ -103,7 +103,7 @@ def test_verify_finds_damage_on_a_node_that_restarts_during_its_pass(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failpoint", ["scrub.heal.before_rename", "scrub.heal.before_dir_fsync"])
-def test_killed_while_it_heals_a_node_heals_when_it_starts(
+def test_node_killed_during_a_pack_repair_finishes_it_after_a_restart(
     own_cluster: Demo, work: WorkTree, tmp_path: Path, failpoint: str
 ) -> None:
     demo = own_cluster

@@ -42,7 +42,7 @@ def files_left(demo: Demo) -> dict[str, set[str]]:
     }
 
 
-def test_what_nobody_needs_goes_while_nodes_die_and_everything_else_stays(
+def test_sweep_deletes_only_unneeded_files_while_nodes_are_killed(
     reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     demo = reused_cluster
@@ -104,7 +104,7 @@ def open_packs(demo: Demo) -> str:
     return text
 
 
-def test_the_disk_has_back_what_a_deleted_repository_took(
+def test_disk_space_of_a_deleted_repository_is_freed(
     reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     demo = reused_cluster

@@ -277,7 +277,7 @@ async def _outsiders(attacked: Attacked, to: str) -> None:
         assert "belongs to cluster" in words
 
 
-def test_certificates_and_frames_of_another_cluster_reach_nothing(
+def test_certificates_and_frames_of_another_cluster_are_refused(
     attacked: Attacked, work: WorkTree
 ) -> None:
     before = attacked.processes()
@@ -296,7 +296,7 @@ async def _removed(attacked: Attacked, to: str) -> None:
             assert "node 'n3' was removed" in words or method == "Join"
 
 
-def test_certificate_of_a_removed_node_gets_nothing_that_is_stored(
+def test_certificate_of_a_removed_node_cannot_read_stored_data(
     own_cluster: Demo, work: WorkTree
 ) -> None:
     attacked = Attacked(own_cluster)

@@ -202,7 +202,9 @@ def test_node_with_an_emptied_disk_comes_back(
     )  # fmt: skip
 
 
-def test_minority_refuses_and_changes_nothing(reused_cluster: Demo, work: WorkTree) -> None:
+def test_minority_refuses_pushes_and_reads_and_changes_nothing(
+    reused_cluster: Demo, work: WorkTree
+) -> None:
     demo = reused_cluster
     first = work.commit("first")
     work.git("push", "--quiet", demo.url("n1", "minority/repo"), "main")
@@ -231,7 +233,7 @@ def _refs_or_nothing(url: str) -> dict[str, str]:
     return {} if process.returncode else refs_of(url)
 
 
-def test_killed_supervisor_takes_its_children_along(reused_cluster: Demo) -> None:
+def test_children_exit_when_the_supervisor_is_killed(reused_cluster: Demo) -> None:
     demo = reused_cluster
     node = demo.nodes["n2"]
     children = _descendants(node.pid)

@@ -199,7 +199,7 @@ def cluster(
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_call_whose_leader_changes_is_done_once(cluster: Cluster, name: str) -> None:
+def test_call_is_applied_once_across_a_leader_change(cluster: Cluster, name: str) -> None:
     case, path = CASES[name], f"once/{uuid.uuid4().hex[:8]}"
     prepare(cluster.client, path)
     call = request_of(name, cluster.client, path, cluster.demo)
@@ -216,7 +216,7 @@ def test_a_call_whose_leader_changes_is_done_once(cluster: Cluster, name: str) -
     assert changes(cluster.demo, LEADER) - before == case.changes
 
 
-def test_a_change_of_the_members_whose_leader_changes_is_done_once(cluster: Cluster) -> None:
+def test_membership_change_is_applied_once_across_a_leader_change(cluster: Cluster) -> None:
     """n4 through its life: it comes, votes, comes on a new disk, goes, and is taken back."""
     demo, client = cluster.demo, cluster.client
 

@@ -65,7 +65,7 @@ async def push_to_core(socket_path, numbers):
 
 
 @pytest.mark.timeout(1800)
-def test_ten_minutes_of_pushes_are_served_from_the_log_of_a_new_leader(tmp_path, work):
+def test_node_down_for_ten_minutes_of_pushes_catches_up_from_a_new_leaders_log(tmp_path, work):
     with Demo(tmp_path / "demo") as demo:
         work.commit("first", {"file": b"first"})
         work.git("push", "-q", demo.url("n1", "real/repo"), "HEAD:refs/heads/main")

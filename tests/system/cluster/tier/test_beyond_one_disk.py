@@ -15,5 +15,5 @@ pytestmark = [
 # Writes that run together can use up a reserve of 5 MiB. The core then ends, and starts again.
 @pytest.mark.expects_traceback(r"applying to the state .* No space left on device")
 @pytest.mark.parametrize("store", beyond_one_disk.STORES)
-def test_ten_times_a_disk_survives_kills_and_a_failing_store(tmp_path, store):
+def test_data_ten_times_the_disk_size_survives_kills_and_a_failing_store(tmp_path, store):
     beyond_one_disk.work(tmp_path, store, seed=1, disk_mib=56)

@@ -48,7 +48,9 @@ def start(demo):
     demo.wait_until_serving("n1")
 
 
-def test_a_copy_expires_nothing_beside_the_real_cluster_and_after_its_end(clusters, work, tmp_path):
+def test_cluster_copy_cannot_expire_tier_files_whether_or_not_the_original_runs(
+    clusters, work, tmp_path
+):
     real, copy = clusters
     start(copy)
     copy.cli("repo", "delete", "app", "--yes")
@@ -73,7 +75,7 @@ def test_a_copy_expires_nothing_beside_the_real_cluster_and_after_its_end(cluste
     assert "deleted: 0 files" in real.cli(*EXPIRE).stdout
 
 
-def test_an_outdated_copy_needs_force_whatever_it_does_next(clusters, work):
+def test_outdated_cluster_copy_needs_force_to_forget_the_original(clusters, work):
     real, copy = clusters
     push_and_evict(real, work, "later")
     forget = ("tier", "forget", f"{real.status()['cluster_id']}-copy", "--yes", "--wait=0s")
@@ -91,7 +93,7 @@ def test_an_outdated_copy_needs_force_whatever_it_does_next(clusters, work):
 
 
 @pytest.mark.slow
-def test_a_trial_of_a_recovery_forgets_the_real_cluster_only_after_its_end(clusters, tmp_path):
+def test_recovered_copy_can_forget_the_original_cluster_only_after_it_stops(clusters, tmp_path):
     real, copy = clusters
     real_id = real.status()["cluster_id"]
     config = str(copy.directory / "config/n1.toml")

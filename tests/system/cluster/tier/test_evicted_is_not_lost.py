@@ -76,7 +76,9 @@ def test_a_damaged_pack_that_all_peers_have_evicted_is_healed_from_the_store(dem
     client.tier.evict("damaged")
 
 
-def test_voters_load_to_check_a_consolidation_and_a_prune(demo, client, work, tmp_path):
+def test_voters_load_evicted_packs_to_check_a_consolidation_and_a_prune(
+    demo, client, work, tmp_path
+):
     push(demo, work, "upkeep")
     push(demo, work, "upkeep")
     client.tier.evict("upkeep")
@@ -94,7 +96,9 @@ def test_voters_load_to_check_a_consolidation_and_a_prune(demo, client, work, tm
     client.tier.evict("upkeep")
 
 
-def test_every_reader_of_files_loads_a_cold_repository_with_lfs(demo, client, work, tmp_path):
+def test_raw_archive_merge_and_fork_load_an_evicted_repository_with_lfs(
+    demo, client, work, tmp_path
+):
     files = {name: name.encode() * 1000 for name in ("first", "second")}
     work.commit("first", {".gitattributes": ATTRIBUTES, "first.bin": pointer(files["first"])})
     work.git("push", WITHOUT_FILES, demo.url("n1", "lfs"), "main")
@@ -131,7 +135,7 @@ def test_every_reader_of_files_loads_a_cold_repository_with_lfs(demo, client, wo
         client.tier.evict(path)
 
 
-def test_forks_undeletions_checks_and_new_nodes_load_nothing(demo, client, work, tmp_path):
+def test_forks_undeletions_checks_and_new_nodes_load_no_evicted_pack(demo, client, work, tmp_path):
     repositories = client.repositories
     push(demo, work, "cold")
     work.git("tag", "--annotate", "--message=first", "v1")

@@ -87,7 +87,7 @@ def check_failures(demo, client, work, tier):
     ]
 
 
-def test_the_commands_of_the_page_work_and_name_each_failure(tmp_path, work):
+def test_documented_tier_commands_work_and_report_each_failure(tmp_path, work):
     stores = [f"--set={name}.url={(tmp_path / name).as_uri()}" for name in ("tier", "backup")]
     with (
         Demo(tmp_path / "demo", *stores) as demo,
@@ -114,7 +114,7 @@ def test_the_commands_of_the_page_work_and_name_each_failure(tmp_path, work):
 
 
 @pytest.mark.slow
-def test_a_node_with_another_or_no_url_is_named(tmp_path, work):
+def test_node_with_a_different_or_missing_tier_url_is_reported(tmp_path, work):
     tier = tmp_path / "tier"
     with (
         Demo(tmp_path / "demo", f"--set=tier.url={tier.as_uri()}") as demo,
@@ -136,7 +136,7 @@ def test_a_node_with_another_or_no_url_is_named(tmp_path, work):
 
 
 @pytest.mark.slow
-def test_a_store_that_is_down_is_unavailable(tmp_path):
+def test_enabling_the_tier_fails_as_unavailable_while_its_store_is_down(tmp_path):
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         url = f"s3://cold/main?endpoint=http://127.0.0.1:{deaf.getsockname()[1]}"

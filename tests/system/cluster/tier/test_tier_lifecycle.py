@@ -64,7 +64,9 @@ def check_export(demo, config, folder):
     assert contents(data_dir) == before
 
 
-def test_an_export_and_a_recovery_keep_cold_data_and_only_the_successor_expires(tmp_path, work):
+def test_export_and_recovery_keep_evicted_data_and_only_the_new_cluster_may_expire_it(
+    tmp_path, work
+):
     tier = tmp_path / "tier"
     with Demo(tmp_path / "demo", *stores(tmp_path), nodes=1) as demo:
         fill(demo, work, "app", "leaked")
@@ -98,7 +100,7 @@ def test_an_export_and_a_recovery_keep_cold_data_and_only_the_successor_expires(
 
 
 @pytest.mark.slow
-def test_rehearsals_leave_the_tier_alone_and_a_restore_supersedes_its_expiry(tmp_path, work):
+def test_trial_restore_leaves_the_tier_unchanged_and_a_real_one_takes_over_expiry(tmp_path, work):
     tier, source = tmp_path / "tier", ["--restore-from", str(tmp_path / "backup")]
     with Demo(tmp_path / "old", *stores(tmp_path), nodes=1) as old:
         fill(old, work, "app")
@@ -134,7 +136,7 @@ def test_rehearsals_leave_the_tier_alone_and_a_restore_supersedes_its_expiry(tmp
             assert told(new, *EXPIRE)["deleted"] == 0
 
 
-def test_a_tier_moves_to_another_place_and_a_restore_leaves_it(tmp_path, work):
+def test_tier_can_be_moved_to_another_url_and_disabled_by_a_restore(tmp_path, work):
     """The two procedures of docs/tier.md, for a cluster that had no backup."""
     urls = {name: (tmp_path / name).as_uri() for name in ("tier", "new", "backup")}
     for name, digit in (("key", "1"), ("other.key", "2")):

@@ -118,7 +118,9 @@ def at_the_first_small_push(fault):
     return answer
 
 
-def test_a_sound_cluster_passes_at_every_listener_and_nothing_is_left(demo, client, monkeypatch):
+def test_healthy_cluster_passes_at_every_listener_and_the_check_cleans_up(
+    demo, client, monkeypatch
+):
     home = demo.directory.parent
     monkeypatch.setenv(
         "GIT_SSH_COMMAND",
@@ -137,7 +139,7 @@ def test_a_sound_cluster_passes_at_every_listener_and_nothing_is_left(demo, clie
 
 
 @pytest.mark.parametrize("service", ["git-upload-pack", "git-receive-pack"])
-def test_cached_refs_are_stale_and_not_lost(demo, service):
+def test_refs_cached_by_a_proxy_are_reported_as_stale_and_not_as_lost(demo, service):
     cache = {}
 
     def answer(path, body, forward):
@@ -149,7 +151,7 @@ def test_cached_refs_are_stale_and_not_lost(demo, service):
     assert [one["node"] for one in report["listeners"] if one["reads"]["stale"]] == [None]
 
 
-def test_a_dropped_push_is_lost_although_later_pushes_are_forwarded(demo):
+def test_push_dropped_by_a_proxy_is_reported_as_lost_despite_later_pushes(demo):
     def acknowledge(body, forward):
         ref = body.partition(b"\0")[0].split()[-1]
         report = encode(b"unpack ok\n") + encode(b"ok %s\n" % ref) + FLUSH
@@ -185,7 +187,7 @@ def test_a_balancers_outage_above_the_limit_fails_the_check(demo):
     assert "exceeds --max-outage (1 s)" in report["problems"][-1]
 
 
-def test_the_table_names_a_size_limit_and_what_was_skipped(demo):
+def test_report_shows_a_proxy_size_limit_and_the_skipped_checks(demo):
     with proxy(demo, lambda _, body, send: (413, b"") if len(body) > 2**20 else send()) as url:
         done = demo.cli("cluster", "check", *ONLY_URL, *url, check=False)
     assert done.returncode == 6
@@ -205,7 +207,7 @@ def test_a_refused_ssh_login_gets_advice(demo, monkeypatch):
 
 
 @pytest.mark.parametrize("option", ["--folder=../x", "--large-push=2GiB"])
-def test_a_wrong_option_is_named(demo, option):
+def test_wrong_option_is_a_usage_error_that_names_it(demo, option):
     done = demo.cli("cluster", "check", f"--url={demo.nodes['n1'].http}", option, check=False)
     assert (done.returncode, option.partition("=")[0] in done.stderr) == (2, True)
     assert "--url" not in done.stderr
@@ -241,7 +243,7 @@ def test_an_interrupted_check_reports_and_cleans_up(demo, client, number):
     assert not client.repositories.exists(process.path)
 
 
-def test_a_repository_that_takes_over_the_path_is_left_alone(demo, client):
+def test_cleanup_keeps_another_repository_created_at_the_checks_path(demo, client):
     with running(demo, "--duration=1h") as process:
         client.repositories.delete(process.path)
         next(line for line in process.stderr if "waiting" in line)
@@ -253,7 +255,7 @@ def test_a_repository_that_takes_over_the_path_is_left_alone(demo, client):
     assert client.repositories.get(process.path).revision == other.revision
 
 
-def test_a_frozen_node_is_no_outage_of_the_cluster(demo):
+def test_frozen_node_is_not_counted_as_a_cluster_outage(demo):
     with running(demo, "--duration=1h") as process:
         name = demo.follower(1)
         with demo.frozen(name):
@@ -279,7 +281,7 @@ def test_a_killed_endpoint_loses_nothing_and_fails_the_check_while_it_is_down(de
     assert (code, {one.split()[0] for one in report["problems"]}) == (6, {"n1"})
 
 
-def test_without_a_majority_at_the_end_nothing_is_claimed(demo):
+def test_verdict_is_unverified_if_the_majority_is_lost_at_the_end(demo):
     with running(demo, "--duration=10s", "--timeout=6s") as process:
         demo.kill("n2")
         demo.kill("n3")

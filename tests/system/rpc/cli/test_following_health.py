@@ -44,7 +44,7 @@ def doubted_after(printed):
     return datetime.datetime.fromisoformat(moment)
 
 
-def test_from_a_learner_whose_first_site_is_gone_and_from_the_old_site(tmp_path, work):
+def test_health_advice_fails_over_to_a_learner_and_rejoins_the_old_site(tmp_path, work):
     with Machines(tmp_path) as machines:
         found(machines, work, "--learner")
         assert machines.roles("a") == {"a": "voter", "b": "learner"}
@@ -72,7 +72,7 @@ def test_from_a_learner_whose_first_site_is_gone_and_from_the_old_site(tmp_path,
 
 
 @pytest.mark.slow
-def test_from_two_clusters_that_both_took_pushes(tmp_path, work):
+def test_health_advice_reunites_two_clusters_that_both_took_pushes(tmp_path, work):
     with Machines(tmp_path, has_archive=False) as machines:
         found(machines, work, "--learner")
         machines.kill("a")
@@ -85,7 +85,7 @@ def test_from_two_clusters_that_both_took_pushes(tmp_path, work):
 
 
 @pytest.mark.slow
-def test_from_a_lost_majority(tmp_path, work):
+def test_health_advice_recovers_from_a_lost_majority(tmp_path, work):
     with Machines(tmp_path) as machines:
         found(machines, work)
         machines.kill("b")
@@ -95,7 +95,7 @@ def test_from_a_lost_majority(tmp_path, work):
 
 
 @pytest.mark.slow
-def test_from_the_lone_voter_after_a_restore(tmp_path, work):
+def test_health_advice_adds_a_voter_after_a_restore(tmp_path, work):
     with Machines(tmp_path) as machines:
         found(machines, work)
         machines.cli("backup", "now", at="a")

@@ -131,7 +131,7 @@ def page(site):
     return [text.replace("https://git.example.com", site.url) for text in blocks]
 
 
-def test_the_page_works_with_a_token(site, person):
+def test_documented_login_works_with_a_token(site, person):
     log_in, look_around, _, _ = page(site)
     token = site.token.read_text().strip()
     output = person.run(log_in, gave="y", Token=token, Set="")
@@ -143,7 +143,7 @@ def test_the_page_works_with_a_token(site, person):
     person.run("git -C app fetch", 128)
 
 
-def test_the_page_works_with_plain_git(site, person):
+def test_documented_login_works_with_plain_git(site, person):
     _, _, trust, clone = page(site)
     (person.home / "typist").write_text(f"#!/bin/sh\ncat {site.token}\n")
     person.run(f"cp {site.ca} quorepo-ca.pem; chmod +x typist")
@@ -192,7 +192,7 @@ def test_git_and_lfs_are_set_up_for_one_url_and_logout_undoes_it(site, tmp_path)
     assert person.run("cat .config/quorepo/contexts.json") == contexts
 
 
-def test_gits_port_is_enough(site, person):
+def test_login_for_git_works_when_the_api_port_is_unreachable(site, person):
     options = f"--git --ca-file {site.ca} --endpoint 127.0.0.1:{free_ports(1)[0]}"
     assert "only git will work" in person.run(f"quorepo login {site.url} {options} < {site.token}")
     person.run(f"git clone {site.url}/team/app")
@@ -201,7 +201,7 @@ def test_gits_port_is_enough(site, person):
 
 
 @pytest.mark.parametrize("platform", ["win32", "darwin"])
-def test_a_laptop_that_knows_the_ca_asks_nothing(site, person, platform):
+def test_login_does_not_prompt_if_the_system_trusts_the_ca(site, person, platform):
     simulation = {"PYTHONPATH": str(ROOT / "tests/support/laptop"), "SIMULATED_PLATFORM": platform}
     person.environment |= {"SSL_CERT_FILE": str(site.ca), **simulation}
     person.run(f"quorepo login {site.url} --git < {site.token}")

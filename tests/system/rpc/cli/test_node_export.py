@@ -104,7 +104,7 @@ def test_git_lfs_clones_the_files_of_an_export(cut, tmp_path):
     assert [(cloned / name).read_text() for name in ("a.bin", "b.bin")] == ["a", "b"]
 
 
-def test_below_chooses_a_folder_and_the_target_must_be_safe(cut, tmp_path):
+def test_below_option_selects_a_folder_and_an_unsafe_target_is_refused(cut, tmp_path):
     config, data_dir, *_ = cut
     assert export(config, tmp_path / "out", "--below", "other/").returncode == 0
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["other"]
@@ -114,7 +114,7 @@ def test_below_chooses_a_folder_and_the_target_must_be_safe(cut, tmp_path):
     assert export(config, tmp_path / "none", "--below", "oth").returncode == 1
 
 
-def test_each_repository_that_is_not_whole_is_named(cut, copied, tmp_path):
+def test_each_incompletely_exported_repository_is_reported(cut, copied, tmp_path):
     for pack in copied.rglob("*.pack"):
         if pack.stat().st_size > 100_000:
             with pack.open("r+b") as file:
@@ -136,7 +136,7 @@ def test_a_damaged_lfs_file_is_named_and_set_aside(cut, copied, tmp_path):
     assert [path.parent.name for path in (tmp_path / "out").rglob(oid)] == ["bad"]
 
 
-def test_a_damaged_journal_leaves_what_the_state_has(cut, copied, tmp_path):
+def test_damaged_journal_exports_the_applied_state_with_a_warning(cut, copied, tmp_path):
     segment = max((copied / "journal").iterdir(), key=lambda path: path.stat().st_size)
     with segment.open("r+b") as file:
         file.write(bytes(100))

@@ -37,7 +37,7 @@ def health(demo: Demo, node: str) -> tuple[int, dict[str, Any]]:
     return process.returncode, json.loads(process.stdout)
 
 
-def test_health_and_doctor_follow_what_happens_to_the_nodes(reused_cluster: Demo) -> None:
+def test_health_and_doctor_report_killed_and_restarted_nodes(reused_cluster: Demo) -> None:
     demo = reused_cluster
     eventually(lambda: health(demo, "n1")[0] == 0, what="healthy")
     code, findings = doctor(demo, "n1")

@@ -41,14 +41,14 @@ def test_replicas_apply_what_was_committed(cluster: Demo, work: WorkTree) -> Non
     eventually(all_applied, what="every replica applied everything")
 
 
-def test_status_table_is_for_people(cluster: Demo) -> None:
+def test_status_table_shows_every_node_and_the_leader(cluster: Demo) -> None:
     shown = cluster.cli("status").stdout
     for name in cluster.nodes:
         assert name in shown
     assert "leader" in shown
 
 
-def test_status_shows_how_the_node_that_was_asked_serves(
+def test_status_shows_serving_statistics_of_the_queried_node_only(
     cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     work.commit("first")
@@ -101,7 +101,7 @@ def test_a_node_without_the_cas_key_says_what_to_do_for_a_join_token(cluster: De
     assert "quorepo certificate issue --node NAME" in next_step
 
 
-def test_wrong_token_is_told_what_to_do(cluster: Demo) -> None:
+def test_wrong_token_error_mentions_quorepo_token(cluster: Demo) -> None:
     import os
     import subprocess
     import sys

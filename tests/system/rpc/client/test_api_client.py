@@ -46,7 +46,7 @@ def resident_bytes(pid: int) -> int:
     raise AssertionError("no VmRSS")
 
 
-def test_forty_agents_on_one_branch_are_all_done(
+def test_forty_concurrent_commits_to_one_branch_all_succeed(
     cluster: Demo, client: quorepo.Client, path: str
 ) -> None:
     """Through all nodes, and each once."""
@@ -89,7 +89,9 @@ def test_other_clients_and_the_command_see_an_acknowledged_commit_at_once(
             assert reader.refs.get(path, "refs/heads/main").oid == made.commit_oid
 
 
-def test_the_cluster_through_the_client(cluster: Demo, client: quorepo.Client) -> None:
+def test_client_can_read_cluster_status_drain_a_node_and_transfer_leadership(
+    cluster: Demo, client: quorepo.Client
+) -> None:
     """Who leads and who is a member; drained and back, each once however often it is asked."""
     status = client.cluster.status()
     assert [(n.name, n.member, n.ready) for n in status.nodes] == [
@@ -127,7 +129,7 @@ def test_the_cluster_through_the_client(cluster: Demo, client: quorepo.Client) -
     assert [(t.group, t.to_node, t.problem) for t in moved.transfers] == [(1, "n2", "")]
 
 
-def test_clients_that_never_read_hold_little_memory_and_nobody_up(
+def test_clients_that_never_read_use_little_memory_and_block_no_other_client(
     cluster: Demo, work: WorkTree, path: str
 ) -> None:
     node = next(iter(cluster.nodes))
@@ -168,7 +170,7 @@ def test_clients_that_never_read_hold_little_memory_and_nobody_up(
         assert sum(len(message.chunk) for message in whole) == BLOB_BYTES + 1
 
 
-def test_what_a_client_wrote_it_reads_at_every_node(
+def test_client_reads_its_own_writes_on_every_node(
     client: quorepo.Client, cluster: Demo, path: str
 ) -> None:
     client.repositories.create(path, default_branch="main")
@@ -181,7 +183,7 @@ def test_what_a_client_wrote_it_reads_at_every_node(
         assert client.blobs.file(path, "f").data == b"%d" % number
 
 
-def test_pages_keep_to_their_revision_on_every_node_while_branches_move(
+def test_paginated_listings_stay_consistent_on_every_node_while_branches_move(
     client: quorepo.Client, path: str
 ) -> None:
     client.repositories.create(path, default_branch="main")
@@ -210,7 +212,7 @@ def test_pages_keep_to_their_revision_on_every_node_while_branches_move(
         assert found == expected, what
 
 
-def test_a_node_that_is_killed_between_calls_and_pages_is_not_noticed(
+def test_client_fails_over_when_a_node_is_killed_between_calls_or_pages(
     reused_cluster: Demo, tmp_path: Path
 ) -> None:
     demo, path = reused_cluster, "api/killed"
@@ -239,7 +241,7 @@ def test_a_node_that_is_killed_between_calls_and_pages_is_not_noticed(
         assert client.refs.get(path, "refs/heads/main").oid == made.commit_oid
 
 
-def test_work_is_begun_elsewhere_when_its_node_freezes(reused_cluster: Demo) -> None:
+def test_call_is_retried_on_another_node_when_its_node_freezes(reused_cluster: Demo) -> None:
     demo, path = reused_cluster, "api/frozen"
     frozen, other = sorted(demo.nodes)[:2]
     addresses = [demo.nodes[name].grpc for name in (frozen, other)]
@@ -269,7 +271,9 @@ def test_work_is_begun_elsewhere_when_its_node_freezes(reused_cluster: Demo) -> 
             os.kill(edge, signal.SIGCONT)
 
 
-def test_writes_go_on_while_nodes_are_killed_and_each_is_done_once(reused_cluster: Demo) -> None:
+def test_writes_continue_while_nodes_are_killed_and_each_is_applied_once(
+    reused_cluster: Demo,
+) -> None:
     demo = reused_cluster
     addresses = [node.grpc for node in demo.nodes.values()]
     done: list[str] = []

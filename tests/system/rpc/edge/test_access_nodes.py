@@ -115,7 +115,7 @@ def test_a_key_that_one_node_learned_works_on_all_while_the_issuer_is_down(demo)
         client.access.remove_issuer(ci.name)
 
 
-def test_each_node_asks_a_callback_and_shows_it_the_push(demo, tmp_path):
+def test_push_callback_can_read_the_pending_push_on_each_node(demo, tmp_path):
     work, read = WorkTree(tmp_path / "work"), {}
 
     def answer(asked):
@@ -136,7 +136,7 @@ def test_each_node_asks_a_callback_and_shows_it_the_push(demo, tmp_path):
         call_at(demo, "n1", "CallbackService/RemoveCallback", path="forge/")
 
 
-def test_a_change_holds_on_every_node_that_its_answer_does_not_name(demo):
+def test_access_change_applies_at_once_on_every_node_not_reported_as_behind(demo):
     asked: set[str] = set()
     for node in [*demo.nodes] * 3:
         user = new_user(demo, node)
@@ -148,7 +148,7 @@ def test_a_change_holds_on_every_node_that_its_answer_does_not_name(demo):
     assert asked == set(demo.nodes)
 
 
-def test_every_change_can_be_repeated_on_every_node(demo):
+def test_retried_access_change_gets_the_same_response_on_every_node(demo):
     with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
         for name, case in ACCESS.items():
             call, answers = request_of(name, client, PATH, demo), []
@@ -200,7 +200,7 @@ def log_files(demo):
     return [demo.directory.with_suffix(".out"), *demo.directory.parent.rglob("*.log")]
 
 
-def test_the_day_of_the_last_use_reaches_the_other_nodes(demo):
+def test_last_use_date_of_a_token_replicates_to_other_nodes(demo):
     user = new_user(demo, "n2")
 
     def last_use():
@@ -212,7 +212,7 @@ def test_the_day_of_the_last_use_reaches_the_other_nodes(demo):
     assert first_day <= eventually(last_use) <= time.strftime("%F", time.gmtime())
 
 
-def test_secrets_lie_in_private_folders_and_are_shown_nowhere(demo, tmp_path):
+def test_secrets_are_stored_in_private_directories_and_appear_in_no_output(demo, tmp_path):
     user, data_dir = new_user(demo), demo.nodes["n1"].data_dir
     call_at(demo, "n1", "AccessService/RotateSigningKey")
     callback = {"path": "never-asked/", "url": demo.nodes["n1"].http}
@@ -244,7 +244,7 @@ def test_secrets_lie_in_private_folders_and_are_shown_nowhere(demo, tmp_path):
     assert [secret for secret in secrets if secret in text] == []
 
 
-def test_an_absent_node_is_named_and_a_wiped_node_gets_users_by_snapshot(demo):
+def test_unreachable_node_is_reported_as_behind_and_a_wiped_node_gets_users_by_snapshot(demo):
     for _ in range(RaftConfig.replayed_entries_max):  # a shorter log would be replayed
         new_user(demo)
     lead(demo, "n1", ask="n1")
@@ -273,7 +273,7 @@ def test_an_absent_node_is_named_and_a_wiped_node_gets_users_by_snapshot(demo):
     wait_for_status(demo, "n3", revoked.token, 401)
 
 
-def test_health_and_removals_go_by_the_file_of_each_node(demo):
+def test_health_and_user_removal_consider_the_tokens_file_of_each_node(demo):
     file = demo.directory / "secrets/tokens-of-n2"
     shutil.copy(demo.directory / "secrets/tokens", file)
     digest = token_digest(demo.token).hex()
@@ -306,7 +306,7 @@ def test_health_and_removals_go_by_the_file_of_each_node(demo):
     assert git_status(demo, "n2", token) == 401
 
 
-def test_health_names_a_setting_that_differs_and_a_rolling_change_goes_on(demo, tmp_path):
+def test_health_reports_differing_hidden_refs_and_other_nodes_hide_them_too(demo, tmp_path):
     def is_listed():
         return "refs/embargo/fix" in git("ls-remote", demo.url("n1", "embargo")).stdout
 
@@ -326,7 +326,7 @@ def test_health_names_a_setting_that_differs_and_a_rolling_change_goes_on(demo, 
     wait_for_problems(demo, "n1")
 
 
-def test_a_cut_off_node_goes_by_what_it_knew_and_then_by_its_file(demo):
+def test_partitioned_node_uses_its_last_known_users_and_later_only_its_tokens_file(demo):
     user = new_user(demo)
     wait_for_status(demo, "n1", user.token, 200)
 
@@ -355,7 +355,7 @@ def test_a_cut_off_node_goes_by_what_it_knew_and_then_by_its_file(demo):
     wait_for_problems(demo, "n1")
 
 
-def test_a_recovery_from_an_old_copy_says_from_when_its_users_are(tmp_path):
+def test_recovery_from_an_old_copy_reports_the_date_of_its_users_and_grants(tmp_path):
     with Demo(tmp_path / "demo", nodes=1) as demo:
         push_app(demo, tmp_path / "work")
         user, data_dir = new_user(demo), demo.nodes["n1"].data_dir

@@ -12,7 +12,7 @@ import quorepo
 pytestmark = pytest.mark.system
 
 
-def test_any_node_shows_and_cancels_for_all_and_names_the_dead(own_cluster):
+def test_any_node_lists_and_cancels_requests_of_all_nodes_and_reports_dead_nodes(own_cluster):
     demo, content = own_cluster, b"x" * 1000
     demo.cli("repo", "create", "team/app")
 

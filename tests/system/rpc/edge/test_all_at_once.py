@@ -73,7 +73,7 @@ def describe(demo, path, text):
     demo.cli("api", "UpdateRepository", request, "--timeout", "3", check=False)
 
 
-def test_nodes_that_apply_one_slow_entry_are_waited_for(demo, switches, path, pushed):
+def test_health_advises_waiting_while_all_nodes_apply_one_slow_entry(demo, switches, path, pushed):
     (switches / "slow").touch()
     describe(demo, path, "slow")
     try:
@@ -94,7 +94,7 @@ def test_nodes_heal_after_a_cleanup_of_the_temporary_folder(demo, work, path, pu
     work.git("push", "--quiet", demo.url("n1", path), "main:large")
 
 
-def test_nodes_without_their_volumes_are_told_to_check_the_mounts(demo, tmp_path, pushed):
+def test_health_advises_checking_the_mounts_of_nodes_with_empty_disks(demo, tmp_path, pushed):
     for name in ("n2", "n3"):
         demo.kill(name)
         demo.nodes[name].data_dir.rename(tmp_path / name)
@@ -112,7 +112,9 @@ def test_nodes_without_their_volumes_are_told_to_check_the_mounts(demo, tmp_path
 
 
 @pytest.mark.expects_traceback("KeyError|cannot be applied")
-def test_a_failing_entry_is_named_until_a_release_applies_it(demo, switches, path, pushed):
+def test_entry_that_cannot_be_applied_is_reported_until_a_fixed_version_applies_it(
+    demo, switches, path, pushed
+):
     def doctor():
         argv = demo.nodes["n1"].argv
         config = next(word for word in argv if word.endswith(".toml")).removeprefix("--config=")

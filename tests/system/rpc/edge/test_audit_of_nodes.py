@@ -10,7 +10,7 @@ import quorepo
 pytestmark = pytest.mark.system
 
 
-def test_any_node_answers_for_all_and_names_a_dead_node(own_cluster):
+def test_any_node_returns_the_audit_records_of_all_nodes_and_reports_a_dead_node(own_cluster):
     demo = own_cluster
     demo.cli("repo", "create", "team/app")
     for node in demo.nodes.values():

@@ -107,7 +107,9 @@ def test_pack_that_lacks_an_object_is_refused(cluster: Demo, work: WorkTree, pat
     assert_no_trace(cluster, path)
 
 
-def test_tip_that_is_nowhere_is_refused(cluster: Demo, work: WorkTree, path: str) -> None:
+def test_ref_update_to_a_missing_object_is_refused(
+    cluster: Demo, work: WorkTree, path: str
+) -> None:
     work.commit("first")
     answer = post_push(cluster, path, [f"{ZERO} {'ab' * 20} refs/heads/main"], whole_pack(work))
     assert "ng refs/heads/main" in answer
@@ -157,7 +159,7 @@ def test_wrong_old_value_is_refused_with_both_values(
     assert refs_of(cluster.url("n3", path))["refs/heads/main"] == first
 
 
-def test_unknown_repository_is_named(cluster: Demo) -> None:
+def test_unknown_repository_error_includes_its_path(cluster: Demo) -> None:
     answer = cluster.cli("repo", "info", "no/such", check=False)
     assert answer.returncode != 0
     assert "no/such" in answer.stderr
@@ -261,7 +263,9 @@ def test_a_hostile_pack_is_refused_with_bounded_memory(
     assert memory_peak_bytes(cluster.nodes["n1"].pid) < 700 * MIB
 
 
-def test_a_node_serves_on_after_hostile_packs(cluster: Demo, work: WorkTree, path: str) -> None:
+def test_node_still_accepts_pushes_after_hostile_packs(
+    cluster: Demo, work: WorkTree, path: str
+) -> None:
     oid = work.commit("first")
     work.git("push", "--quiet", cluster.url("n1", path), "main")
     assert refs_of(cluster.url("n2", path))["refs/heads/main"] == oid

@@ -62,7 +62,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.mark.parametrize(
     "names", [pytest.param(ALWAYS, id="some"), pytest.param(SLOW, id="all", marks=pytest.mark.slow)]
 )
-def test_call_that_died_with_its_edge_is_done_once_when_it_is_repeated(
+def test_call_retried_after_an_edge_kill_is_applied_once(
     cluster: Cluster, point: str, names: tuple[str, ...]
 ) -> None:
     demo, victim = cluster.demo, cluster.victim

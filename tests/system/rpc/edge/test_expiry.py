@@ -11,7 +11,9 @@ from quorepo import errors
 pytestmark = [pytest.mark.system, pytest.mark.any_cluster]
 
 
-def test_the_next_leader_deletes_and_every_node_enforces_a_quota(reused_cluster, path):
+def test_new_leader_deletes_an_expired_repository_once_and_every_node_enforces_a_quota(
+    reused_cluster, path
+):
     demo = reused_cluster
     leader = demo.leader(1)
     one, two = (name for name in demo.nodes if name != leader)

@@ -217,7 +217,7 @@ def node(shared_node):
         yield node
 
 
-def test_each_request_of_a_connection_is_routed_by_itself(node):
+def test_each_request_on_a_keep_alive_connection_is_routed_separately(node):
     connection = node.connect()
     assert node.get(connection, "/healthz") == b"ok\n"
     with standing_still(node.pids("edge")):
@@ -310,7 +310,7 @@ def test_every_read_call_and_page_is_answered_as_without_fronts(node, work, path
             assert (ours, ours[0]) == (theirs, status), url
 
 
-def test_a_passed_stream_waits_for_its_client_and_is_counted_once(node):
+def test_forwarded_grpc_stream_has_backpressure_and_is_counted_once(node):
     user = new_user(node.demo)
     call = node.begin(node.large_blob, user.token)
     sent = [-1]
@@ -329,7 +329,7 @@ def test_a_passed_stream_waits_for_its_client_and_is_counted_once(node):
     assert [record.count for record in node.audit("large") if record.user == user.user] == [1]
 
 
-def test_a_passed_stream_ends_with_its_access_its_client_and_its_deadline(node):
+def test_forwarded_grpc_stream_ends_on_revocation_cancellation_or_deadline(node):
     user = new_user(node.demo)
     cancelled = node.metric(series := 'grpc_calls_cancelled_total{method="ReadBlob"}')
     revoked = node.begin(node.large_blob, user.token)
@@ -343,7 +343,7 @@ def test_a_passed_stream_ends_with_its_access_its_client_and_its_deadline(node):
     assert node.metric(series) == cancelled + 2
 
 
-def test_the_limits_of_calls_and_large_files_hold_for_the_node(node):
+def test_call_and_large_file_limits_are_shared_by_all_fronts(node):
     token = new_user(node.demo).token
     lookup = ref_pb2.GetRefRequest(repository="large", name=b"HEAD")  # the edge serves it
     connections = node.at_each_front().values()
@@ -364,7 +364,7 @@ def test_the_limits_of_calls_and_large_files_hold_for_the_node(node):
     eventually(lambda: verdicts(token) == {"OK", 200})
 
 
-def test_the_slots_of_anonymous_downloads_hold_for_the_node(node):
+def test_anonymous_download_limit_is_shared_by_all_fronts(node):
     node.api.access.grant("@anyone", "read", "large")
     node.stack.callback(node.api.access.revoke, "@anyone", "large")
     for connection in [each for _ in range(2) for each in node.at_each_front().values()]:
@@ -377,7 +377,7 @@ def test_the_slots_of_anonymous_downloads_hold_for_the_node(node):
     eventually(lambda: phases() == expected)
 
 
-def test_a_dead_fronts_calls_are_answered_again_or_fail_and_it_leaves_nothing(node):
+def test_calls_of_a_killed_front_are_retried_or_fail_and_leak_no_slot_or_file(node):
     token, begun = new_user(node.demo).token, []
     # One at a time: a new reader's first read by id needs a worker, and only one may wait here.
     for request in (repository_pb2.CreateBundleRequest(path="large"), *[node.large_blob] * 7):
@@ -399,7 +399,7 @@ def test_a_dead_fronts_calls_are_answered_again_or_fail_and_it_leaves_nothing(no
     assert not list(node.disk.glob("tmp/read-*"))
 
 
-def test_a_dead_fronts_archive_ends_with_a_reset(node):
+def test_archive_download_ends_with_a_reset_when_its_front_dies(node):
     """wget takes an orderly close in the middle of a chunk for the end of the archive."""
     begun = node.send(node.connect(), "/large.git/archive/main.tar").getresponse()
     assert begun.read(1)
@@ -502,7 +502,7 @@ def tokens_of_all_kinds(node, team):
     }
 
 
-def test_every_caller_gets_the_same_at_every_entry_with_and_without_fronts(node, work, tmp_path):
+def test_every_credential_gets_the_same_access_with_and_without_fronts(node, work, tmp_path):
     path, content = "callers/app", os.urandom(100)
     head = node.push(work, path, {f"file{number}": f"{number}" for number in range(600)})
     lfs_at(node.demo, "n1", path).upload(content)
@@ -559,7 +559,7 @@ def test_the_edge_serves_and_reports_while_fronts_cannot_reach_it(node, work, pa
     assert all(node.get(each, "/healthz") == b"ok\n" for each in node.at_each_front().values())
 
 
-def test_a_front_lists_what_another_node_has_just_acknowledged(node, work, path):
+def test_every_front_serves_a_push_that_another_node_has_just_acknowledged(node, work, path):
     node.push(work, path)
     target, connections = REFS.replace("large", path), node.at_each_front().values()
     with standing_still(node.pids("core")):
@@ -584,7 +584,7 @@ def test_a_revocation_ends_clones_at_every_front_within_a_second(node):
     assert not any(map(is_whole, clones.values()))
 
 
-def test_the_limit_of_ssh_logins_holds_for_the_node(node):
+def test_ssh_login_limit_is_shared_by_all_fronts(node):
     def is_greeted():
         client = socket.create_connection(("127.0.0.1", node.ssh_port), PATIENCE_S)
         clients.append(node.stack.enter_context(client))
@@ -606,7 +606,7 @@ def test_the_limit_of_ssh_logins_holds_for_the_node(node):
     assert clients[-1].fileno() not in closed()
 
 
-def test_a_users_share_of_lfs_downloads_holds_for_the_node(node):
+def test_per_user_lfs_download_limit_is_shared_by_all_fronts(node):
     lfs, content = lfs_at(node.demo, "n1", "large"), os.urandom(LARGE)
     lfs.upload(content)
     target = urlsplit(lfs.link("download", content)["href"]).path
@@ -700,7 +700,7 @@ def test_the_relay_reads_an_upload_only_as_fast_as_the_edge(node):
 
 
 @pytest.mark.parametrize("target", ["raw/main/file HTTP/1.0", "archive/main.tar.gz HTTP/1.1"])
-def test_a_relayed_download_waits_for_its_client_and_never_ends_as_if_whole(node, target):
+def test_relayed_download_has_backpressure_and_fails_visibly_when_cancelled(node, target):
     client = node.connect().sock
     login = f"Host: a\r\nAuthorization: Bearer {node.demo.token}"
     login += "\r\nExpect: 100-continue"  # a front relays such a request
@@ -824,7 +824,7 @@ def test_a_stop_lets_relayed_writes_and_clones_finish_and_keeps_their_audit(node
     assert any(user.user in file.read_text() for file in files)
 
 
-def test_every_front_reloads_its_certificate_and_demands_the_clients(node, tmp_path):
+def test_every_front_reloads_its_certificate_and_requires_a_client_certificate(node, tmp_path):
     certificate, key = tmp_path / "tls.pem", tmp_path / "tls.key"
 
     def renew():
@@ -852,7 +852,7 @@ def test_every_front_reloads_its_certificate_and_demands_the_clients(node, tmp_p
     eventually(lambda: all(map(page, node.at_each_front().values())))
 
 
-def test_git_survives_a_renewal_without_its_chain_even_at_new_fronts(node, tmp_path):
+def test_git_still_works_on_all_fronts_after_a_certificate_renewal_omits_the_chain(node, tmp_path):
     def is_reported():
         with quorepo.Client(node.demo.nodes["n2"].grpc, token=node.demo.token) as other:
             status = other.cluster.status()

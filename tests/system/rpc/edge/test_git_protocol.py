@@ -45,7 +45,7 @@ def test_of_two_first_pushes_in_different_formats_one_wins_on_all_nodes(
             )
 
 
-def test_a_sha256_push_to_a_chosen_sha1_is_told_the_steps_that_make_it_work(
+def test_sha256_push_to_a_sha1_repository_is_refused_with_steps_that_fix_it(
     cluster: Demo, path: str, tmp_path: Path
 ) -> None:
     cluster.cli("repo", "create", path, "--object-format", "sha1")
@@ -113,7 +113,7 @@ def test_the_objects_of_a_deleted_branch_are_served_on_every_node(
         git("-c", f"protocol.version={version}", "fetch", cluster.url(node, path), oid, cwd=job)
 
 
-def test_head_follows_the_first_push_and_shows_before_it(
+def test_head_is_the_configured_default_branch_or_the_first_pushed_branch(
     cluster: Demo, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     cluster.cli("repo", "create", path, "--default-branch", "refs/heads/trunk")

@@ -29,12 +29,16 @@ def follow(api: Api, folder: Path, seed: int) -> None:
 @pytest.mark.parametrize(
     "seed", [*range(7), pytest.param(35, id="a large pack behind a small one of more objects")]
 )
-def test_every_client_gets_all_that_it_asks_for(api: Api, tmp_path: Path, seed: int) -> None:
+def test_clones_and_fetches_are_complete_after_a_random_history(
+    api: Api, tmp_path: Path, seed: int
+) -> None:
     follow(api, tmp_path, seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(100, 400, 50))
-def test_and_of_many_more(api: Api, tmp_path: Path, first: int) -> None:
+def test_clones_and_fetches_are_complete_for_many_more_seeds(
+    api: Api, tmp_path: Path, first: int
+) -> None:
     for seed in range(first, first + 50):
         follow(api, tmp_path / f"{seed}", seed)

@@ -41,7 +41,7 @@ def disks(tmp_path_factory):
 
 
 @needs_ext4
-def test_a_leader_without_inodes_hands_over_and_pushes_go_on(disks, work):
+def test_leader_without_free_inodes_transfers_leadership_and_pushes_continue(disks, work):
     """`df` shows free bytes all the while."""
     path = "health/inodes"
     work.commit("first")

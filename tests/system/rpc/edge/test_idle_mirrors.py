@@ -71,7 +71,7 @@ def measure(demo, client):
     return found
 
 
-def test_ten_thousand_idle_mirrors(tmp_path):
+def test_ten_thousand_idle_mirrors_add_almost_no_load(tmp_path):
     with (
         Demo(tmp_path / "demo", *ALLOWED) as demo,
         Client(demo.nodes["n1"].grpc, token=demo.token, timeout_s=120) as client,

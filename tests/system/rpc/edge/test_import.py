@@ -71,7 +71,7 @@ def words_of(process: Path) -> list[bytes]:
         return []
 
 
-def test_a_node_is_killed_in_the_middle_of_an_import(
+def test_import_retried_after_a_node_kill_completes_once(
     demo: Demo, source: Backend, tmp_path: Path
 ) -> None:
     asked, proceed = threading.Event(), threading.Event()

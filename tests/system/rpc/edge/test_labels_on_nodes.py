@@ -14,7 +14,7 @@ from quorepo.rpc.common.tokens import LOGIN_PATH
 pytestmark = pytest.mark.system
 
 
-def test_every_node_knows_the_provider_and_the_label(tmp_path, work):
+def test_every_node_publishes_the_sso_provider_and_shows_the_pushers_label(tmp_path, work):
     options = ("--set=callbacks.allow_http=true", "--set=callbacks.allow_private=true")
     with running_provider() as provider, Demo(tmp_path / "demo", *options) as demo:
         with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:

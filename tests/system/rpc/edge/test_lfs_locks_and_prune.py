@@ -22,7 +22,7 @@ def url(cluster, node, path, user):
     return cluster.url(node, path).replace(f"admin:{cluster.token}", f"{user.user}:{user.token}")
 
 
-def test_of_users_who_ask_different_nodes_at_once_one_gets_the_lock(cluster, path):
+def test_exactly_one_of_concurrent_lock_requests_at_different_nodes_succeeds(cluster, path):
     call_at(cluster, "n1", "RepositoryService/CreateRepository", path=path)
     doors = [
         Lfs(urlsplit(node.http).netloc, path, writer(cluster).token)

@@ -17,7 +17,7 @@ def files_in(tree):
 
 
 @pytest.mark.parametrize(("pusher", "cloner", "suffix"), [(OLD, NEW, ""), (NEW, OLD, ".git")])
-def test_one_node_takes_the_files_and_another_gives_them(
+def test_lfs_files_pushed_to_one_node_are_cloned_from_another(
     cluster, tmp_path, path, pusher, cloner, suffix
 ):
     work, old = LfsTree(tmp_path / "work", pusher), os.urandom(100)
@@ -62,7 +62,9 @@ def test_every_node_takes_a_token_and_repairs_a_lost_file(cluster, tmp_path, pat
     assert files_in(LfsTree(tmp_path / "clone", url=cluster.url("n3", path))) == files_in(work)
 
 
-def test_an_upload_leaves_the_object_format_to_the_push(cluster, tmp_path, path):
+def test_lfs_upload_before_the_first_push_leaves_the_object_format_undecided(
+    cluster, tmp_path, path
+):
     work, url = LfsTree(tmp_path / "work", object_format="sha256"), cluster.url("n1", path)
     work.commit("first", {"a.bin": b"content"})
     work.git("push", url, "main")
@@ -70,7 +72,7 @@ def test_an_upload_leaves_the_object_format_to_the_push(cluster, tmp_path, path)
 
 
 @pytest.mark.slow
-def test_ten_thousand_files_in_one_push(cluster, tmp_path, path):
+def test_push_with_ten_thousand_lfs_files_succeeds(cluster, tmp_path, path):
     work = LfsTree(tmp_path / "work")
     for number in range(10_000):
         (work.path / f"{number}.bin").write_bytes(os.urandom(100))

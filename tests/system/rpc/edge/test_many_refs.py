@@ -50,7 +50,7 @@ def begin_mirror(demo: Demo, node: str, source: Path) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
-def test_a_mirror_with_thirty_thousand_tags_is_there_on_every_node(
+def test_mirror_push_of_thirty_thousand_tags_reaches_every_node(
     cluster: Demo, tmp_path: Path
 ) -> None:
     source = repository_with_tags(tmp_path / "source", 30_000)
@@ -70,7 +70,7 @@ def narrow(tmp_path: Path) -> Iterator[Demo]:
         yield demo
 
 
-def test_a_leader_that_dies_in_the_middle_of_a_push_leaves_true_answers(
+def test_push_reports_each_ref_correctly_when_the_leader_dies_midway(
     narrow: Demo, tmp_path: Path
 ) -> None:
     """What git tells as done is there, what as refused is not; and a second push ends it."""
@@ -112,7 +112,9 @@ def rows_on(demo: Demo, name: str, repository_id: str) -> tuple[bool, int]:
 
 
 @pytest.mark.slow
-def test_a_new_leader_finishes_the_purge_of_a_killed_one(reused_cluster, work, path) -> None:
+def test_new_leader_finishes_a_purge_that_the_killed_leader_began(
+    reused_cluster, work, path
+) -> None:
     demo, tip = reused_cluster, work.commit("first")
     leader = demo.leader(1)
     work.git("push", "-q", demo.url(leader, path), "main")

@@ -107,7 +107,7 @@ def team(tmp_path_factory):
         yield Team(folder, gitea, demo)
 
 
-def test_the_forge_sends_a_pushed_commit_once_for_the_jobs_of_all_nodes(team, runner):
+def test_forge_sends_a_commit_only_once_for_ci_jobs_on_all_nodes(team, runner):
     team.push("main")
     counts = [team.downloads()]
     for node in team.demo.nodes:

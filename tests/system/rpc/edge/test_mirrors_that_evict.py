@@ -62,7 +62,7 @@ def copies(folder, content):
 
 
 @pytest.mark.parametrize("with_backup", [False, True])
-def test_the_recipe_removes_a_secret(demo, tmp_path, with_backup):
+def test_documented_steps_remove_a_leaked_secret_from_a_mirror(demo, tmp_path, with_backup):
     secret, everywhere = random.Random(with_backup).randbytes(300_000), demo.directory.parent
     path = f"forge{with_backup:d}/app"
     with backend(tmp_path) as forge:

@@ -21,7 +21,7 @@ OPEN = "--set", "imports.allow_http=true", "--set", "imports.allow_private=true"
 
 
 @pytest.mark.slow  # installs Gitea
-def test_a_team_moves_in_and_keeps_a_way_back(tmp_path):
+def test_documented_migration_from_gitea_works_and_mirrors_pushes_back(tmp_path):
     follow, switch, send_back = re.findall(r"```bash\n(.*?)```", PAGE.read_text(), re.DOTALL)
     with Gitea(tmp_path / "gitea") as gitea, Demo(tmp_path / "demo", *OPEN) as demo:
         name, node = next(iter(demo.nodes.items()))

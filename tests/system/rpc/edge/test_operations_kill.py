@@ -42,7 +42,9 @@ def wait_until_it_serves(demo: Demo, node: str) -> None:
     )  # fmt: skip
 
 
-def test_every_write_is_done_once_and_watched_by_all(own_cluster: Demo, tmp_path: Path) -> None:
+def test_every_write_is_applied_once_and_seen_by_all_watchers(
+    own_cluster: Demo, tmp_path: Path
+) -> None:
     demo = own_cluster
     names = list(demo.nodes)
     addresses = [node.grpc for node in demo.nodes.values()]

@@ -61,7 +61,7 @@ def process_figures(demo, name):
     return {(s.name, s.labels["process"]): s.value for s in samples}
 
 
-def test_the_command_shows_every_process_of_another_node(demo, tmp_path):
+def test_profile_command_shows_every_process_of_another_node(demo, tmp_path):
     file = tmp_path / "n2.json"
     ran = demo.cli("profile", "n2", "--for", "0.5s", "--file", str(file), "-o", "json", node="n1")
     shown = json.loads(ran.stdout)
@@ -104,7 +104,7 @@ def test_workers_that_end_and_start_meanwhile_are_in_the_profile(demo, work, pat
     assert process_figures(demo, "n2")["process_cpu_seconds_total", "workers"] > counted
 
 
-def test_a_worker_that_verifies_pushes_shows_its_functions(demo, work, path):
+def test_profile_shows_the_functions_of_a_worker_that_verifies_pushes(demo, work, path):
     """A worker is a fork, so its main thread's id is not the one that it was started with."""
     work.commit("First", {"file": bytes(60_000_000)})  # quick to send, and slow to verify
     work.git("repack", "-adq")
@@ -145,7 +145,7 @@ def test_a_wrong_request_is_refused(demo, node, duration_s, message):
         client.call(request)
 
 
-def test_every_process_has_metrics_and_the_page_lists_all_that_a_node_serves(demo, work, path):
+def test_every_process_has_metrics_and_all_metrics_are_documented(demo, work, path):
     work.commit("First")
     work.git("push", demo.url("n2", path), "HEAD:refs/heads/main")  # which starts a worker
     figures = process_figures(demo, "n2")

@@ -65,7 +65,7 @@ def hold_downloads(source):
     return asked, proceed
 
 
-def test_another_node_takes_over_from_a_killed_one(source, tmp_path):
+def test_another_node_takes_over_the_mirror_sync_of_a_killed_node(source, tmp_path):
     url, (asked, proceed) = source.url("app.git"), hanging(source)
     with Demo(tmp_path / "demo", *OPEN) as demo, connect(demo) as client:
         client.repositories.create("app")
@@ -80,7 +80,7 @@ def test_another_node_takes_over_from_a_killed_one(source, tmp_path):
 
 
 @pytest.mark.parametrize("decides", [False, True], ids=["stored credential", "forge decides"])
-def test_all_nodes_of_a_cache_give_what_a_changing_forge_gives(demo, tmp_path, decides):
+def test_caching_mirror_matches_a_changing_upstream_on_all_nodes(demo, tmp_path, decides):
     with connect(demo) as client:
         seed = int(decides)
         compare_with_forge(demo, client, tmp_path / f"seed{seed}", seed, 5, decides=decides)
@@ -88,7 +88,7 @@ def test_all_nodes_of_a_cache_give_what_a_changing_forge_gives(demo, tmp_path, d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 12))
-def test_and_with_more_seeds(demo, tmp_path, seed):
+def test_caching_mirror_matches_a_changing_upstream_for_more_seeds(demo, tmp_path, seed):
     with connect(demo) as client:
         compare_with_forge(demo, client, tmp_path / f"seed{seed}", seed, 20, decides=bool(seed % 2))
 
@@ -123,7 +123,9 @@ def test_a_stopping_node_finishes_a_clone_that_fills_its_cache(demo, source, wor
 
 
 @pytest.mark.slow  # the lease must run out
-def test_a_cache_outlives_the_node_that_downloads(demo, source, work, tmp_path):
+def test_clone_through_a_caching_mirror_survives_a_kill_of_the_downloading_node(
+    demo, source, work, tmp_path
+):
     downloads, proceed = hold_downloads(source)
     with connect(demo) as client, ThreadPoolExecutor(2) as pool:
         add_cache(client, source, "killed/")
@@ -163,7 +165,7 @@ def test_a_learner_fills_a_cache_over_http_and_ssh(source, work, tmp_path):
                 git("-c", version, "fetch", "origin", commit, cwd=job, environment=with_key(key))
 
 
-def test_all_nodes_of_a_folder_are_fresh_and_outlive_the_leader(demo, source, work):
+def test_mirrored_folder_is_current_on_all_nodes_also_after_a_leader_kill(demo, source, work):
     with connect(demo) as client:
         client.mirrors.add("f/", source.url(""), "pull", folder=MirrorFolder(wait_s=PATIENCE_S))
 
@@ -182,7 +184,9 @@ def test_all_nodes_of_a_folder_are_fresh_and_outlive_the_leader(demo, source, wo
 
 
 @pytest.mark.slow  # tests/edge/mirrors has the same with a made-up timeline
-def test_a_rehearsal_mirrors_nothing_and_a_restored_mirror_waits(source, work, tmp_path):
+def test_trial_restore_syncs_no_mirror_and_a_restored_mirror_is_paused_until_resumed(
+    source, work, tmp_path
+):
     archive, url = tmp_path / "archive", source.url("app.git")
     backup = "--set", f'backup.url="{archive.as_uri()}"'
     with Demo(tmp_path / "old", *OPEN, *backup, nodes=1) as old, connect(old) as client:

@@ -9,7 +9,9 @@ from support.git import WorkTree, refs_of
 pytestmark = [pytest.mark.system, pytest.mark.any_cluster]
 
 
-def test_fast_forward_force_and_delete(cluster: Demo, work: WorkTree, path: str) -> None:
+def test_fast_forward_force_push_and_delete_work_and_a_non_fast_forward_is_refused(
+    cluster: Demo, work: WorkTree, path: str
+) -> None:
     url, other = cluster.url("n1", path), cluster.url("n3", path)
     work.commit("first")
     work.git("push", url, "main", "HEAD:refs/heads/topic")
@@ -26,7 +28,9 @@ def test_fast_forward_force_and_delete(cluster: Demo, work: WorkTree, path: str)
     assert "refs/heads/topic" not in refs_of(other)
 
 
-def test_several_refs_and_tags_in_one_push(cluster: Demo, work: WorkTree, path: str) -> None:
+def test_one_push_creates_several_branches_and_tags(
+    cluster: Demo, work: WorkTree, path: str
+) -> None:
     oid = work.commit("first")
     work.git("tag", "light")
     work.git("tag", "--annotate", "--message=note", "heavy")

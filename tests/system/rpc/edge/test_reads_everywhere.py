@@ -84,7 +84,7 @@ def assert_same(answers):
     assert answers == [answers[0]] * len(answers)
 
 
-def test_no_read_is_missing_here() -> None:
+def test_every_method_with_a_consistency_field_is_covered_by_these_tests() -> None:
     taking = {n for n, m in METHODS.items() if "consistency" in m.input_type.fields_by_name}
     assert taking == {*READS, MERGE_CHECK}
 
@@ -104,7 +104,7 @@ def test_all_nodes_answer_the_same_right_after_a_write(
         assert_same(answers)
 
 
-def test_every_read_of_a_repository_takes_a_moment_on_every_node(
+def test_point_in_time_reads_give_the_same_response_on_every_node(
     cluster: Demo, channels: Channels
 ) -> None:
     address, refused = f"{PATH}.git/at/{datetime.now(UTC).isoformat()}", set()
@@ -125,7 +125,7 @@ def test_every_read_of_a_repository_takes_a_moment_on_every_node(
 
 
 @pytest.mark.parametrize("name", REFUSE_AT_LEAST)
-def test_at_least_is_refused_where_no_one_repository_has_to_be_there(
+def test_at_least_consistency_is_refused_for_calls_without_a_single_repository(
     cluster: Demo, channels: Channels, name: str
 ) -> None:
     at_least = write(cluster, channels, name)

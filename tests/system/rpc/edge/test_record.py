@@ -153,7 +153,7 @@ class Push:
     told: Line
 
 
-def test_a_push_over_http_has_one_line(cluster: Cluster, work: WorkTree) -> None:
+def test_http_push_logs_one_audit_line(cluster: Cluster, work: WorkTree) -> None:
     def refused_by_fsck() -> bool:
         tree = work.git("rev-parse", "HEAD^{tree}").stdout.strip()
         text = f"tree {tree}\nauthor nobody 1 +0000\ncommitter nobody 1 +0000\n\nbad\n"
@@ -203,7 +203,7 @@ def test_a_push_over_http_has_one_line(cluster: Cluster, work: WorkTree) -> None
         assert 0 < line["seconds"] < time.monotonic() - began, step.what
 
 
-def test_what_no_git_sends_is_refused_with_a_line(cluster: Cluster) -> None:
+def test_malformed_push_is_refused_and_logs_an_audit_line(cluster: Cluster) -> None:
     path, content = f"raw/{uuid.uuid4().hex[:8]}", b"content"
     body = pack(blob_entry(content))
     cluster.post_push(path, commands(f"{ZERO} {blob_id(content)} refs/tags/a") + body)
@@ -229,7 +229,7 @@ def test_what_no_git_sends_is_refused_with_a_line(cluster: Cluster) -> None:
         assert why in line["why"]
 
 
-def test_a_refused_login_is_told_a_few_times_and_then_counted(
+def test_refused_logins_are_logged_up_to_a_limit_and_then_counted(
     cluster: Cluster, work: WorkTree
 ) -> None:
     work.commit("first")
@@ -254,7 +254,7 @@ def test_a_refused_login_is_told_a_few_times_and_then_counted(
 
 
 @needs_openssh
-def test_a_push_over_ssh_has_one_line(cluster: Cluster, work: WorkTree) -> None:
+def test_ssh_push_logs_one_audit_line(cluster: Cluster, work: WorkTree) -> None:
     first, path = work.commit("first"), f"ssh/{uuid.uuid4().hex[:8]}"
     assert cluster.push_by_ssh(work, path, "main", "boss")
     told = by("ssh", "admin", "ssh", action="push", outcome="applied")
@@ -299,7 +299,7 @@ WITH_REFS = (
 
 
 @pytest.mark.parametrize("name", CASES | ACCESS)
-def test_a_call_that_changes_something_has_one_line(cluster: Cluster, name: str) -> None:
+def test_mutating_call_logs_one_audit_line(cluster: Cluster, name: str) -> None:
     path = f"grpc/{uuid.uuid4().hex[:8]}"
     prepare(cluster.client, path)
     call = request_of(name, cluster.client, path, cluster.demo)
@@ -328,7 +328,7 @@ def test_a_call_that_changes_something_has_one_line(cluster: Cluster, name: str)
         cluster.client.cluster.undrain_node("n2")
 
 
-def test_calls_of_the_cluster_have_one_line(cluster: Cluster) -> None:
+def test_cluster_service_calls_log_one_audit_line_each(cluster: Cluster) -> None:
     """Those that `once.py` does not know, because they can't be repeated, and refusals."""
     leader = cluster.demo.leader(1)
     to = next(name for name in cluster.demo.nodes if name != leader)
@@ -367,7 +367,7 @@ def test_calls_of_the_cluster_have_one_line(cluster: Cluster) -> None:
     assert sent not in logs
 
 
-def test_a_minted_token_has_one_line_without_the_token(cluster: Cluster) -> None:
+def test_minting_a_token_logs_one_audit_line_without_the_token(cluster: Cluster) -> None:
     path = f"minted/{uuid.uuid4().hex[:8]}"
     prepare(cluster.client, path)
     minted = cluster.call("AccessService/MintToken", access_pb2.MintTokenRequest(path=path))
@@ -375,7 +375,7 @@ def test_a_minted_token_has_one_line_without_the_token(cluster: Cluster) -> None
     assert minted.token not in json.dumps(line)
 
 
-def test_an_lfs_upload_has_one_line_with_the_file(cluster: Cluster, tmp_path: Path) -> None:
+def test_lfs_upload_logs_one_audit_line_with_oid_and_size(cluster: Cluster, tmp_path: Path) -> None:
     path, oid = f"lfs/{uuid.uuid4().hex[:8]}", hashlib.sha256(b"content").hexdigest()
     prepare(cluster.client, path)
     (tmp_path / "file").write_bytes(b"content")
@@ -384,7 +384,7 @@ def test_an_lfs_upload_has_one_line_with_the_file(cluster: Cluster, tmp_path: Pa
     assert (line["outcome"], line["oid"], line["bytes"]) == ("applied", oid, 7)
 
 
-def test_every_method_that_changes_something_is_tried_here() -> None:
+def test_every_mutating_method_is_covered_by_these_tests() -> None:
     tried = {name.partition(" ")[0] for name in CASES | ACCESS} | {"AccessService/MintToken"}
     tried |= {f"ClusterService/{name}" for name in (
         "CreateJoinToken", "TransferLeader", "AddNode", "PromoteNode", "RemoveNode", "ReplaceNode",
@@ -401,7 +401,7 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
     assert {method.name for method in all_methods() if method.changes} == tried
 
 
-def test_a_refused_call_has_one_line(cluster: Cluster) -> None:
+def test_refused_call_logs_one_audit_line(cluster: Cluster) -> None:
     path = f"no/{uuid.uuid4().hex[:8]}"
     prepare(cluster.client, path)
     tip = cluster.client.refs.get(path, "refs/heads/main").oid
@@ -442,7 +442,7 @@ def test_a_refused_call_has_one_line(cluster: Cluster) -> None:
     assert cluster.record(lambda line: line["request"] == bad.request_id)["outcome"] == "refused"
 
 
-def test_a_forced_update_tells_what_was_there(cluster: Cluster) -> None:
+def test_audit_line_of_a_forced_update_has_the_old_oid(cluster: Cluster) -> None:
     path = f"forced/{uuid.uuid4().hex[:8]}"
     prepare(cluster.client, path)
     old = cluster.client.refs.get(path, "refs/heads/main").oid
@@ -455,7 +455,7 @@ def test_a_forced_update_tells_what_was_there(cluster: Cluster) -> None:
     assert line["forced"] is True
 
 
-def test_the_command_line_and_the_client_are_callers_as_others(cluster: Cluster) -> None:
+def test_cli_commands_log_audit_lines_with_their_user(cluster: Cluster) -> None:
     path = f"cli/{uuid.uuid4().hex[:8]}"
     cluster.demo.cli("repo", "create", path, node=ASKED)
     cluster.demo.cli("repo", "delete", path, "--yes", node=ASKED)
@@ -464,7 +464,9 @@ def test_the_command_line_and_the_client_are_callers_as_others(cluster: Cluster)
         assert (line["outcome"], line["user"]) == ("applied", "admin")
 
 
-def test_an_import_that_is_cancelled_says_so(cluster: Cluster) -> None:
+def test_cancelled_import_and_its_cancellation_are_logged_with_one_request_id(
+    cluster: Cluster,
+) -> None:
     """And the line of the request that cancelled it names the one that began it."""
     path = f"cancelled/{uuid.uuid4().hex[:8]}"
     request = import_pb2.ImportRepositoryRequest(path=path, url="http://127.0.0.1:9/a.git")
@@ -486,7 +488,9 @@ def test_an_import_that_is_cancelled_says_so(cluster: Cluster) -> None:
 # ---- one request on all nodes
 
 
-def test_every_node_tells_what_it_did_with_a_request(cluster: Cluster, work: WorkTree) -> None:
+def test_every_node_logs_its_steps_of_a_push_with_the_request_id(
+    cluster: Cluster, work: WorkTree
+) -> None:
     path = f"everywhere/{uuid.uuid4().hex[:8]}"
     (work.path / "large").write_bytes(uuid.uuid4().bytes * 20_000)
     work.git("add", "large")
@@ -507,7 +511,7 @@ def test_every_node_tells_what_it_did_with_a_request(cluster: Cluster, work: Wor
     assert any("appended" in did(node) for node in cluster.demo.nodes)
 
 
-def test_unknown_values_of_the_section_are_refused(tmp_path: Path, cluster: Cluster) -> None:
+def test_unknown_log_level_or_format_is_refused(tmp_path: Path, cluster: Cluster) -> None:
     config = cluster.demo.directory / "config" / f"{ASKED}.toml"
     done = subprocess.run(
         [sys.executable, "-m", "quorepo", "config", "validate", "--config", str(config)],

@@ -51,7 +51,7 @@ def suffer(rivals, mishaps):
         eventually(lambda due=due: answers() >= due, what="answers")
 
 
-def test_the_search_is_short_and_bounded_when_many_answers_were_lost(monkeypatch):
+def test_linearizability_search_is_bounded_when_many_responses_were_lost(monkeypatch):
     monkeypatch.setattr(one_order, "STATES_MAX", 1000)
     calls = [
         Call("create", "a", "", "A", 0, 1),
@@ -73,14 +73,16 @@ def test_the_search_is_short_and_bounded_when_many_answers_were_lost(monkeypatch
         is_explained([*calls, stale])
 
 
-def test_one_order_explains_every_answer(cluster: Demo, tmp_path: Path) -> None:
+def test_concurrent_repository_operations_are_linearizable(cluster: Demo, tmp_path: Path) -> None:
     for number in range(3):
         check(start(cluster, f"rivals{number}", 60, KINDS), tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_also_while_nodes_die(own_cluster: Demo, seed: int, tmp_path: Path) -> None:
+def test_repository_operations_are_linearizable_while_nodes_die(
+    own_cluster: Demo, seed: int, tmp_path: Path
+) -> None:
     """Without forks: what is not known to be made has no name to look for."""
     kinds = {kind: weight for kind, weight in KINDS.items() if kind != "fork"}
     mishaps = Mishaps(own_cluster, seed, disks=False)
@@ -91,7 +93,7 @@ def test_also_while_nodes_die(own_cluster: Demo, seed: int, tmp_path: Path) -> N
         own_cluster.wait_until_whole()
 
 
-def test_one_order_explains_every_answer_about_refs(cluster: Demo, work: WorkTree) -> None:
+def test_concurrent_ref_updates_are_linearizable(cluster: Demo, work: WorkTree) -> None:
     calls = ref_rivals.check(ref_rivals.start(cluster, work, "rivals/refs", 200))
 
     # Two more writes, and then a read. It is stale if it gets the value of the first write.
@@ -106,7 +108,7 @@ def test_one_order_explains_every_answer_about_refs(cluster: Demo, work: WorkTre
 
 
 @pytest.mark.slow
-def test_refs_also_while_nodes_die(own_cluster: Demo, work: WorkTree) -> None:
+def test_ref_updates_are_linearizable_while_nodes_die(own_cluster: Demo, work: WorkTree) -> None:
     mishaps = Mishaps(own_cluster, seed=1, disks=False)
     for number in range(4):
         rivals = ref_rivals.start(own_cluster, work, f"rivals/refs{number}", 500)

@@ -21,7 +21,7 @@ STEPS = ("reserved", "filled", "has its end", "has its files", "published")
 @pytest.mark.parametrize(
     "step", [s if s == "filled" else pytest.param(s, marks=pytest.mark.slow) for s in STEPS]
 )
-def test_a_kill_shows_no_part_of_a_fork(reused_cluster, tmp_path, step):
+def test_killed_fork_is_all_or_nothing_and_a_retry_completes_it(reused_cluster, tmp_path, step):
     demo, request_id = reused_cluster, str(uuid.uuid4())
     source, path = f"{request_id}/app", f"{request_id}/fork"
     (tmp_path / "file").write_bytes(CONTENT)

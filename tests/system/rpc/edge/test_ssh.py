@@ -60,7 +60,7 @@ class SshMachines(Machines):
 
 
 @pytest.mark.parametrize("has_old_ca", [False, True])
-def test_joined_and_restored_nodes_offer_the_founders_keys(tmp_path, has_old_ca):
+def test_joined_and_restored_nodes_offer_the_first_nodes_host_keys(tmp_path, has_old_ca):
     with SshMachines(tmp_path) as machines:
         machines.prepare_founder("a")
         if has_old_ca:

@@ -11,7 +11,9 @@ pytestmark = pytest.mark.system
 @pytest.mark.parametrize(
     "protocol", ["grpc", pytest.param("http/protobuf", marks=pytest.mark.slow)]
 )
-def test_a_node_serves_and_stops_while_its_receiver_hangs(tmp_path, work, monkeypatch, protocol):
+def test_node_serves_and_stops_while_the_trace_collector_hangs(
+    tmp_path, work, monkeypatch, protocol
+):
     with receiving(protocol) as receiver:
         for name, value in (receiver.variables | {"OTEL_EXPORTER_OTLP_TIMEOUT": "100000"}).items():
             monkeypatch.setenv(name, value)

@@ -10,7 +10,7 @@ from support.webhook_receiver import SECRET, receiving
 ALLOWED = ("--set", "callbacks.allow_http=true", "--set", "callbacks.allow_private=true")
 
 
-def test_no_event_is_lost_with_the_delivering_node(tmp_path, work):
+def test_no_event_is_lost_when_the_delivering_node_dies(tmp_path, work):
     (secret := tmp_path / "hook.secret").write_text(SECRET)
     work.git("commit", "--quiet", "--allow-empty", "--message", "first")
     refs = [f"refs/heads/b{number}" for number in range(4)]
@@ -34,7 +34,7 @@ def test_no_event_is_lost_with_the_delivering_node(tmp_path, work):
 
 
 @pytest.mark.slow
-def test_a_rehearsal_is_silent_and_a_restore_goes_on(tmp_path, work):
+def test_trial_restore_sends_no_webhook_and_a_real_restore_resumes_deliveries(tmp_path, work):
     (secret := tmp_path / "hook.secret").write_text(SECRET)
     work.git("commit", "--quiet", "--allow-empty", "--message", "first")
     archive = tmp_path / "archive"

@@ -70,7 +70,7 @@ def test_the_last_node_serves_clones_until_a_majority_is_back(demo, work, tmp_pa
     assert git("rev-parse", "HEAD", cwd=tmp_path / "new").stdout.strip() == work.head()
 
 
-def test_a_node_whose_disk_was_emptied_serves_nobody(demo, work, path):
+def test_node_with_an_emptied_disk_refuses_reads(demo, work, path):
     work.commit("first")
     work.git("push", "--quiet", demo.url("n1", path), "main")
     for name in demo.nodes:

@@ -64,7 +64,7 @@ def next_state(manager):
     return next(one for one in messages if not one.startswith(b"WATCHDOG"))
 
 
-def test_a_first_node_is_ready_alone_and_reloads_on_sighup(config, port):
+def test_first_node_reports_ready_without_peers_and_reloads_on_sighup(config, port):
     with unit(config) as (node, manager, journal):
         assert manager.recv(100) == b"WATCHDOG_USEC=120000000\nWATCHDOG=1"
         assert next_state(manager).startswith(b"READY=1\n")
@@ -95,7 +95,7 @@ def test_a_hangup_stops_a_node_on_a_terminal(config):
     assert journal.read_text().startswith("time=")  # the variable named another stream
 
 
-def test_no_process_would_dump_its_keys(config):
+def test_core_dumps_are_disabled_in_every_process(config):
     """A pipe in `core_pattern` ignores the limit, so the filter must leave out all memory too."""
     allowing = 'ulimit -Sc "$(ulimit -Hc)" && echo 0x33 > /proc/$$/coredump_filter && exec "$@"'
     with unit(config, "sh", "-c", allowing, "sh") as (node, manager, journal):
@@ -114,7 +114,7 @@ def test_no_process_would_dump_its_keys(config):
     ("address", "code", "cure"),
     [("192.0.2.1:7421", 69, "start the node again"), ("127.0.0.1:443", 78, "CAP_NET_BIND_SERVICE")],
 )
-def test_only_a_passing_failure_to_listen_is_tried_again(config, address, code, cure):
+def test_only_a_transient_listen_failure_exits_with_a_restartable_code(config, address, code, cure):
     script = 'ip link set lo up && exec setpriv --bounding-set -net_bind_service "$@"'
     wrapper = ("unshare", "--net", "sh", "-c", script, "sh")
     with unit(config, *wrapper, QUOREPO_LISTEN__GRPC=address) as (node, _, journal):
@@ -125,7 +125,7 @@ def test_only_a_passing_failure_to_listen_is_tried_again(config, address, code, 
 @pytest.mark.parametrize(
     "key", ["grpc", *(pytest.param(key, marks=pytest.mark.slow) for key in OTHER_LISTENERS)]
 )
-def test_a_start_on_a_port_in_use_ends_by_saying_so(config, key):
+def test_start_on_a_port_in_use_exits_with_an_error_that_says_so(config, key):
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
         with unit(config, **{f"QUOREPO_LISTEN__{key.upper()}": address}) as (node, _, journal):

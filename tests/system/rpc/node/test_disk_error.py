@@ -87,7 +87,9 @@ def node(tmp_path: Path) -> Iterator[Node]:
         node.process.wait()
 
 
-def test_a_noted_disk_starts_no_node_until_the_note_is_cleared(node: Node, tmp_path: Path) -> None:
+def test_disk_error_marker_blocks_node_start_until_it_is_cleared(
+    node: Node, tmp_path: Path
+) -> None:
     first = node.start_and_serve()
     first.terminate()
     assert first.wait(PATIENCE_S) == 0
@@ -111,7 +113,7 @@ def test_a_noted_disk_starts_no_node_until_the_note_is_cleared(node: Node, tmp_p
     node.start_and_serve()
 
 
-def test_a_limit_is_not_noted(node: Node) -> None:
+def test_hitting_the_file_size_limit_writes_no_disk_error_marker(node: Node) -> None:
     node.inside = ["prlimit", "--fsize=16384"]  # SQLite calls EFBIG an I/O error
     # Under the limit, Python would leave torn .pyc files.
     assert node.start(PYTHONDONTWRITEBYTECODE="1").wait(PATIENCE_S) == 74
@@ -123,7 +125,7 @@ def test_a_limit_is_not_noted(node: Node) -> None:
 
 @pytest.mark.skipif(not can_mount_ext4(), reason="no ext4 image can be mounted here")
 @pytest.mark.parametrize("end", ["mounted anew", pytest.param("SIGTERM", marks=pytest.mark.slow)])
-def test_a_node_that_cannot_write_the_note_stays_up_and_serves_nothing(
+def test_node_that_cannot_write_the_disk_error_marker_stays_up_and_serves_nothing(
     node: Node, tmp_path: Path, end: str
 ) -> None:
     image = tmp_path / "image"

@@ -21,7 +21,7 @@ for host in ("127.0.0.1", "::1"):
 """
 
 
-def test_every_listener_takes_both_families(tmp_path: Path) -> None:
+def test_every_listener_accepts_ipv4_and_ipv6(tmp_path: Path) -> None:
     with Machines(tmp_path / "m", ["n1"]) as machines, machines.told_on_failure():
         machines.run_on("n1", [str(QUOREPO), "init", STATE, "--bootstrap"])
         config = machines.folder("n1") / "quorepo.toml"

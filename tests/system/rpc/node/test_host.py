@@ -40,7 +40,7 @@ def test_a_node_serves_and_stops_while_nobody_reads_its_log(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_root_changes_nothing_in_the_data_of_another_user(tmp_path):
+def test_commands_run_as_root_refuse_the_data_directory_of_another_user(tmp_path):
     url = (tmp_path / "backup").as_uri()
     with Demo(tmp_path / "demo", "--set", f"backup.url={url}", nodes=1) as demo:
         demo.cli("repo", "create", "team/app")

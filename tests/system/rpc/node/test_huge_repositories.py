@@ -135,7 +135,9 @@ def drain(items):
 
 
 @pytest.mark.parametrize("name", HUGE_SHAPES)
-def test_eight_callers_add_little_memory_and_delay_nobody(tmp_path, name):
+def test_eight_callers_of_a_huge_repository_use_little_memory_and_delay_no_other_call(
+    tmp_path, name
+):
     shape, work = HUGE_SHAPES[name], WorkTree(tmp_path / "work")
     pack, refs = build_huge(work, shape)
     demo = Demo(tmp_path / "demo", nodes=1)

@@ -26,7 +26,7 @@ def liveness(node):
         return answer.status
 
 
-def test_hung_processes_are_replaced_and_those_that_wait_for_them_are_not(tmp_path):
+def test_hung_processes_are_restarted_and_processes_waiting_on_them_are_not(tmp_path):
     settings = ("--set=workers.fronts=1", f"--set=backup.url=file://{tmp_path}/archive")
     (tmp_path / "archive").mkdir()
     with Demo(tmp_path / "demo", *settings) as demo:

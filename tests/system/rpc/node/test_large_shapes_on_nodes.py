@@ -73,7 +73,7 @@ def change_members(demo, _client, measure):
 
 # Two clusters, because an eviction waits a minute for the packs of a snapshot that was just sent.
 @pytest.mark.parametrize("run_calls", [store_files, change_members])
-def test_calls_grow_linearly_and_leave_the_loops_free(tmp_path, monkeypatch, run_calls):
+def test_call_costs_grow_linearly_and_no_event_loop_is_blocked(tmp_path, monkeypatch, run_calls):
     log, costs, held = tmp_path / "ticks", {}, {}
     (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE.format(log=str(log)))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))

@@ -81,7 +81,7 @@ def growing(sites, measure, exempt=()):
     return found
 
 
-def test_work_does_not_grow_with_the_site(sites):
+def test_work_per_call_does_not_grow_with_the_number_of_tenants(sites):
     """It is one test, because each of pytest's processes would build its own sites."""
     measured = {re.match(r"/?[\w-]*", name)[0] for name in sites[0]["work"]}
     calls = {call.name for service in all_services() for call in service.methods}

@@ -61,7 +61,7 @@ def test_sigterm_ends_a_node_that_waits_to_join(tmp_path: Path) -> None:
         assert container.stop() == 0, container.said()
 
 
-def test_no_zombie_of_a_dead_parent_stays(tmp_path: Path) -> None:
+def test_node_as_pid_1_reaps_orphaned_processes(tmp_path: Path) -> None:
     """As the workers of an edge that was killed: whoever is orphaned falls to process 1."""
     edge = """
     import pathlib, subprocess, sys, time

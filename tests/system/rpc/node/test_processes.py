@@ -24,7 +24,7 @@ MAIN = b"refs/heads/main"
 
 
 @pytest.mark.parametrize("name", ["core", "edge"])
-def test_a_node_shows_what_others_write_after_one_of_its_processes_died(
+def test_node_serves_new_writes_after_one_of_its_processes_is_killed(
     reused_cluster: Demo, work: WorkTree, path: str, name: str
 ) -> None:
     """The edge is told by the core that something changed: by the one that is there now."""
@@ -55,7 +55,7 @@ def test_a_node_shows_what_others_write_after_one_of_its_processes_died(
             assert shown("linearizable") == oid
 
 
-def test_workers_come_from_a_template_without_secrets_that_is_replaced(
+def test_workers_fork_from_a_template_process_that_has_no_secrets_and_is_restarted(
     reused_cluster: Demo, work: WorkTree, path: str
 ) -> None:
     demo = reused_cluster
@@ -92,7 +92,7 @@ def test_workers_come_from_a_template_without_secrets_that_is_replaced(
     eventually(push_from_a_forked_worker)
 
 
-def test_a_second_node_on_a_data_directory_is_refused_and_the_first_goes_on(
+def test_second_node_on_a_data_directory_is_refused_and_the_first_keeps_running(
     cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     oid = work.commit("first")

@@ -68,7 +68,7 @@ def restart_gently(demo: Demo, name: str) -> None:
     demo.restart(name)
 
 
-def test_every_node_restarted_in_turn_under_pushes(
+def test_rolling_restart_under_pushes_loses_no_acknowledged_push(
     demo: Demo, balancer: Balancer, tmp_path: Path
 ) -> None:
     names = list(demo.nodes)

@@ -102,9 +102,7 @@ def test_pushes_under_way_survive_the_stop_of_the_leader(demo: Demo, tmp_path: P
 
 
 @pytest.mark.slow
-def test_a_push_that_never_ends_holds_the_stop_only_for_its_timeout(
-    demo: Demo, tmp_path: Path
-) -> None:
+def test_stuck_push_delays_shutdown_only_until_the_stop_timeout(demo: Demo, tmp_path: Path) -> None:
     demo.kill("n1")
     demo.restart("n1", QUOREPO_NODE__STOP_TIMEOUT_S="0.2")
     demo.wait_until_serving("n1")

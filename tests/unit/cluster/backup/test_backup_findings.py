@@ -63,13 +63,13 @@ def led(**values):
         ({"survey": {"size_bytes": 1}, **led(progress={"begun_ms": DAY_MS})}, "unverified"),
     ],
 )
-def test_problems(leader, kinds):
+def test_backup_status_reports_the_expected_problems(leader, kinds):
     found = [one.kind for one in backup_status(cluster(**leader), CONFIG).problems]
     assert found == [f"backup_{kind}" for kind in kinds.split()]
     assert set(found) <= set(Kind)
 
 
-def test_a_failed_verification_asks_for_a_new_base_of_a_checked_state():
+def test_failed_verification_advises_cluster_verify_and_then_a_new_base_backup():
     [problem] = backup_status(cluster(survey={"verified_ms": NOW_MS}), CONFIG).problems
 
     step = problem.next_step
@@ -80,14 +80,14 @@ def test_a_failed_verification_asks_for_a_new_base_of_a_checked_state():
     ("held_s", "is_short", "is_told"),
     [(0, True, False), (600, False, False), (600, True, True), (4000, False, True)],
 )
-def test_a_base_that_holds_the_sweep_back_is_named(held_s, is_short, is_told):
+def test_base_backup_that_delays_the_sweep_is_reported_as_backlog(held_s, is_short, is_told):
     space = SimpleNamespace(low=lambda: is_short)
     feed = archive_feed(FeedSettings(URL, 1000), None, [], space, "", sweep_held_s=lambda: held_s)
     status = backup_status(cluster(sweep_held_ms=feed.describe().sweep_held_ms), CONFIG)
     assert [one.kind for one in status.problems] == ["backup_backlog"] * is_told
 
 
-def test_without_a_backup_the_lag_is_not_zero():
+def test_backup_lag_is_unset_when_backup_is_disabled():
     status = backup_status(core_pb2.CoreStatus(), BackupSection())
     assert not status.enabled
     assert not status.HasField("behind_s")
@@ -103,7 +103,7 @@ def test_without_a_backup_the_lag_is_not_zero():
         ({"leading_term": 1, "unknown_ms": DAY_MS}, "n1 has not read", ["backup_behind"]),
     ],
 )
-def test_a_figure_that_no_node_can_know_is_not_known(group, line, kinds, capsys):
+def test_unavailable_backup_figures_are_shown_as_not_known(group, line, kinds, capsys):
     status = backup_status(cluster(groups={0: group}), CONFIG)
     assert [one.kind for one in status.problems] == kinds
     document = backup_document(from_message(BackupStatus, status))
@@ -140,7 +140,7 @@ def test_a_follower_keeps_its_journal_within_the_limits():
     assert pinned(is_low=True) is None, "the disk lacks inodes"
 
 
-def test_evictions_leave_no_gap_unless_the_archiver_is_far_behind(monkeypatch):
+def test_low_disk_with_a_tier_keeps_unarchived_entries_unless_the_archiver_lags_far(monkeypatch):
     space = SimpleNamespace(free_bytes=lambda: 0, reserve_bytes=1000, low=lambda: True)
     feed = archive_feed(FeedSettings(URL, 1000), None, [0], space, "", has_tier=True)
     extent = (1, 9, 9, 0, 10, 1)
@@ -150,7 +150,7 @@ def test_evictions_leave_no_gap_unless_the_archiver_is_far_behind(monkeypatch):
     assert feed.pinned_index(0, LogExtent(*extent)) is None
 
 
-def test_the_doctor_reads_the_archive(tmp_path, root, group):
+def test_doctor_reports_archive_access_key_and_ownership_problems(tmp_path, root, group):
     def findings(**backup):
         config = edge_config(tmp_path / "data", backup={"url": root.as_uri(), **backup})
         return str([(one.severity, one.what) for one in check_archive(Machine(config, root, None))])
@@ -172,7 +172,7 @@ def test_the_doctor_reads_the_archive(tmp_path, root, group):
     assert "cluster tested, and this node to own" in findings()
 
 
-def test_core_and_edge_do_not_load_the_object_store():
+def test_core_and_edge_do_not_import_the_object_store_library():
     server = "quorepo.rpc.edge.grpc.transport.grpc_server"
     modules = f"quorepo.cluster.core, {server}, quorepo.rpc.node.edge_wiring"
     code = f"import sys, {modules}; sys.exit('obstore' in sys.modules)"

@@ -50,7 +50,7 @@ def test_the_archiver_copies_no_damaged_state(group, tmp_path):
         node.read(1, lambda state: None)
 
 
-def test_a_restore_passes_over_a_base_that_fails_its_sums(group, tmp_path):
+def test_restore_skips_a_base_backup_with_wrong_checksums(group, tmp_path):
     group.push(update("refs/heads/main", 1))
     group.write_segment()
     path = written_state(tmp_path / "node", group.log.entries)
@@ -62,7 +62,7 @@ def test_a_restore_passes_over_a_base_that_fails_its_sums(group, tmp_path):
         assert "damaged state from a node" in rebuilt.passed_over[0]
 
 
-def test_a_base_without_the_later_tables_is_not_taken_for_damaged(group, tmp_path):
+def test_base_backup_without_newer_tables_is_not_treated_as_damaged(group, tmp_path):
     group.push(update("refs/heads/main", 1))
     group.write_segment()
     path = written_state(tmp_path / "node", group.log.entries)

@@ -57,7 +57,9 @@ def export(cluster, target):
         ("groups/0", "abc"),
     ],
 )
-def test_export_names_a_bad_inode_of_ext4_and_saves_the_rest(cluster, tmp_path, pattern, saved):
+def test_export_reports_a_bad_ext4_inode_and_saves_the_other_files(
+    cluster, tmp_path, pattern, saved
+):
     bad = file_of(cluster, pattern)
     with with_bad_inodes(cluster.folder, bad) as cluster.folder:
         faults, branches = export(cluster, tmp_path / "out")
@@ -81,7 +83,7 @@ def test_export_names_an_unreadable_journal_and_saves_the_state(cluster, tmp_pat
 
 
 @pytest.mark.parametrize("pattern", [SEGMENT, STATE])
-def test_export_saves_what_precedes_a_bad_block(cluster, tmp_path, monkeypatch, pattern):
+def test_export_saves_the_data_before_a_bad_block(cluster, tmp_path, monkeypatch, pattern):
     bad, copyfile, pread = file_of(cluster, pattern), shutil.copyfile, os.pread
     offset = -(-bad.stat().st_size // 4096) * 4096
     os.truncate(bad, offset + 4096)
@@ -135,7 +137,7 @@ def test_node_does_not_start_on_an_unreadable_marker(cluster):
         finish_interrupted(layout, store, journal)
 
 
-def test_marker_with_a_bad_inode_of_ext4_ends_a_process_as_a_disk_error(cluster, capfd):
+def test_bad_ext4_inode_of_a_marker_file_exits_with_the_io_error_code(cluster, capfd):
     (marker := cluster.folder / "n1" / RESTORING).touch()
     with with_bad_inodes(marker.parent, marker) as disk:
         code = run_process("core", lambda: NodeIdentity.open(disk, "n1"))
@@ -151,7 +153,7 @@ def test_restore_does_not_take_an_unreadable_folder_for_an_empty_one(tmp_path, n
 
 
 @pytest.mark.parametrize("name", ["wrong-disk", "groups/1/out-of-service"])
-def test_reader_does_not_answer_if_a_marker_is_unreadable(cluster, name):
+def test_state_reader_is_unavailable_if_a_marker_file_is_unreadable(cluster, name):
     make_unreadable(cluster.folder / "n1" / name)
     reader = StateReader(GroupLayout(cluster.folder / "n1", 1))
     with contextlib.closing(reader), pytest.raises(Unavailable):

@@ -42,7 +42,7 @@ class Disk:
         self.now += 1.0
 
 
-def test_below_the_reserve_nothing_new_begins_and_what_others_accepted_still_fits() -> None:
+def test_below_the_reserve_new_writes_are_refused_but_replicated_writes_are_accepted() -> None:
     disk = Disk(free=RESERVE + 200)
     space = disk.reserve()
     assert not space.low()
@@ -59,7 +59,7 @@ def test_below_the_reserve_nothing_new_begins_and_what_others_accepted_still_fit
         space.check_replicated_write(500)
 
 
-def test_below_half_of_it_nothing_is_taken_over_either() -> None:
+def test_below_half_of_the_reserve_replicated_writes_are_refused_too() -> None:
     disk = Disk(free=RESERVE // 2 - 1)
     space = disk.reserve()
     assert space.low()
@@ -68,7 +68,7 @@ def test_below_half_of_it_nothing_is_taken_over_either() -> None:
         space.check_replicated_write(0)
 
 
-def test_it_recovers_by_itself_a_little_above_the_mark() -> None:
+def test_low_space_clears_only_with_a_margin_above_the_reserve() -> None:
     disk = Disk(free=RESERVE - 1)
     space = disk.reserve()
     assert space.low()
@@ -79,7 +79,7 @@ def test_it_recovers_by_itself_a_little_above_the_mark() -> None:
     space.check_new()
 
 
-def test_the_disk_is_not_asked_all_the_time() -> None:
+def test_free_space_is_cached_for_a_short_time() -> None:
     disk = Disk(free=RESERVE + 1)
     space = disk.reserve()
     assert not space.low()
@@ -89,7 +89,7 @@ def test_the_disk_is_not_asked_all_the_time() -> None:
     assert space.low()
 
 
-def test_reserve_of_zero_is_none() -> None:
+def test_reserve_of_zero_disables_the_space_checks() -> None:
     space = Disk(free=0).reserve(0)
     assert not space.low()
     assert not space.full()
@@ -97,7 +97,7 @@ def test_reserve_of_zero_is_none() -> None:
     space.check_replicated_write(10**12)
 
 
-def test_inodes_are_space_as_bytes_are():
+def test_inode_reserve_is_enforced_like_the_byte_reserve():
     disk = Disk(free=10**9, inodes=101)
     space = DiskReserve(
         Path("/data"), RESERVE, 100, statvfs=disk.statvfs, monotonic=lambda: disk.now
@@ -116,7 +116,7 @@ def test_inodes_are_space_as_bytes_are():
     assert not space.low()
 
 
-def test_a_file_system_without_a_fixed_number_of_inodes_never_lacks_any():
+def test_file_system_without_an_inode_limit_is_never_low_on_inodes():
     disk = Disk(free=10**9)
     space = DiskReserve(
         Path("/data"), RESERVE, 100, statvfs=disk.statvfs, monotonic=lambda: disk.now
@@ -125,7 +125,7 @@ def test_a_file_system_without_a_fixed_number_of_inodes_never_lacks_any():
     assert not space.low()
 
 
-def test_spare_inodes_are_given_up_for_a_file_that_must_be_made(tmp_path, monkeypatch):
+def test_spare_inodes_are_released_after_enospc(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_space, "_spares", {})
     register_spare_space(tmp_path)
     space = DiskReserve(tmp_path, 0, 40)
@@ -145,7 +145,7 @@ MIB = 1024 * 1024
 NO_SPACE = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-async def test_spare_space_is_allocated_given_up_and_allocated_again(
+async def test_spare_space_is_released_on_a_full_disk_and_allocated_again_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk_space, "_spares", {})

@@ -58,7 +58,7 @@ def open_the_state(lacking):
 
 
 @pytest.mark.parametrize("lacking", ["bytes", "inodes"])
-def test_a_start_on_a_full_disk_says_that_it_is_full(tmp_path, lacking):
+def test_start_on_a_full_disk_reports_a_full_disk(tmp_path, lacking):
     run_on(TMPFS, tmp_path, open_the_state, lacking)
 
 

@@ -26,7 +26,7 @@ def each_flip(file):
 
 
 @pytest.mark.parametrize("name", ["node.json", "boots.json", "standing.json"])
-def test_a_vital_file_is_right_or_refused(tmp_path, name):
+def test_bit_flip_in_an_identity_boot_or_fence_file_is_harmless_or_fatal(tmp_path, name):
     replica_id = NodeIdentity.open(tmp_path, "n1").replica_id
     FenceRecord("cluster", "file:///archive", 1).save(tmp_path)
     read = {
@@ -53,13 +53,13 @@ def test_a_start_adds_the_checksums_that_an_older_release_has_dropped(tmp_path):
     assert all("crc32" in file.read_text() for file in files)
 
 
-def test_a_schedule_is_right_or_due(tmp_path):
+def test_bit_flip_in_a_schedule_file_is_harmless_or_resets_the_schedule(tmp_path):
     right = Schedule(tmp_path, "job", 3600).start()
     for _ in each_flip(tmp_path / "schedules/job.json"):
         assert Schedule(tmp_path, "job", 3600).record in (right, ScheduleState())
 
 
-async def test_a_majority_never_seems_to_have_been_seen_later(tmp_path):
+async def test_bit_flip_in_a_timestamp_file_never_gives_a_later_time(tmp_path):
     path, time_ms = tmp_path / "seen", 1_800_000_000_123
     file = TimestampFile(path)
     path.write_bytes(b"%016d\n" % time_ms)  # as older releases write it

@@ -44,13 +44,13 @@ def test_a_pack_that_two_repositories_have_counts_once(sizes):
     assert sizes(other) == (2, sum(PACK_BYTES))
 
 
-def test_a_deleted_repository_does_not_count_and_its_packs_do_until_they_go(sizes):
+def test_deleted_repository_is_not_counted_but_its_retained_packs_are(sizes):
     sizes(transaction(update(MAIN, 1), packs=[pack(0)]))
     deletion = log_pb2.DeleteRepository(repository_id="r" * 32)
     assert sizes(deletion) == (0, PACK_BYTES[0])
 
 
-def test_a_large_site_is_measured_over_several_intervals(sizes, monkeypatch):
+def test_sizes_of_many_repositories_are_measured_over_several_intervals(sizes, monkeypatch):
     monkeypatch.setattr(stored_sizes, "_PAGE", 1)
     monkeypatch.setattr(stored_sizes, "_PAGES_MAX", 4)
     first = sizes(transaction(update(MAIN, 1), packs=[pack(0), pack(1)]))
@@ -60,7 +60,9 @@ def test_a_large_site_is_measured_over_several_intervals(sizes, monkeypatch):
 
 
 @pytest.mark.parametrize("files_max", [1, 1000])
-def test_retired_packs_count_what_the_sweep_will_free(tmp_path, monkeypatch, files_max):
+def test_retired_bytes_metric_counts_only_bytes_that_the_sweep_will_free(
+    tmp_path, monkeypatch, files_max
+):
     monkeypatch.setattr(stored_sizes, "_FILES_MAX", files_max)
     layout = GroupLayout(tmp_path, 1)
     layout.create()

@@ -94,7 +94,7 @@ def request(**changes: Any) -> peer_pb2.JoinRequest:
     return peer_pb2.JoinRequest(**{**values, **changes}, peer_address="n4:7423")
 
 
-async def test_a_token_is_made_recorded_and_not_kept(member: Member, tmp_path: Path) -> None:
+async def test_join_token_is_recorded_only_by_its_digest(member: Member, tmp_path: Path) -> None:
     made = await member.admission.create_token(
         core_pb2.CoreJoinTokenRequest(node="n4", actor="alice", lifetime_ms=60_000)
     )
@@ -167,7 +167,7 @@ REFUSALS: list[tuple[log_pb2.RejectionReason.ValueType, type[QuorepoError], str]
 
 
 @pytest.mark.parametrize(("reason", "kind", "next_step"), REFUSALS)
-async def test_what_the_directory_refuses_is_not_signed(
+async def test_join_rejected_by_the_directory_group_gets_no_certificate(
     member: Member,
     reason: log_pb2.RejectionReason.ValueType,
     kind: type[QuorepoError],
@@ -179,7 +179,7 @@ async def test_what_the_directory_refuses_is_not_signed(
     assert next_step in caught.value.next_step
 
 
-async def test_nothing_is_signed_while_the_directory_does_not_answer(member: Member) -> None:
+async def test_join_with_an_unknown_commit_outcome_gets_no_certificate(member: Member) -> None:
     member.driver.outcome = Outcome.UNKNOWN
     with pytest.raises(Unavailable, match="nobody was let in"):
         await member.admission.join(request(), b"t" * 32)
@@ -204,7 +204,7 @@ async def test_nothing_is_signed_while_the_directory_does_not_answer(member: Mem
         (lambda: {"signing_request": broken_signature()}, "not signed by its own key"),
     ],
 )
-async def test_a_request_that_contradicts_itself_uses_no_token(
+async def test_inconsistent_join_request_is_rejected_without_using_the_token(
     member: Member, change: Callable[[], dict[str, Any]], words: str
 ) -> None:
     with pytest.raises(InvalidArgument, match=words):
@@ -218,12 +218,14 @@ def broken_signature() -> bytes:
     return bytes(request)
 
 
-async def test_a_taken_name_is_told_to_the_directory(member: Member) -> None:
+async def test_join_command_flags_a_node_name_that_is_already_taken(member: Member) -> None:
     await member.admission.join(request(node="n1", replica_id="n1@d2"), b"t" * 32)
     assert member.driver.commands[0].use_join_token.name_is_taken
 
 
-async def test_a_member_without_the_ca_key_says_who_can_help(tmp_path: Path) -> None:
+async def test_member_without_the_ca_key_refuses_tokens_and_joins_with_advice(
+    tmp_path: Path,
+) -> None:
     member = Member(tmp_path, with_key=False)
     with pytest.raises(Rejected, match=r"has no cluster\.tls\.ca_key_file") as caught:
         await member.admission.create_token(core_pb2.CoreJoinTokenRequest())
@@ -240,7 +242,7 @@ async def test_a_member_without_the_ca_key_says_who_can_help(tmp_path: Path) -> 
         ("n4", datetime.timedelta(days=8), "7 days at most"),
     ],
 )
-async def test_a_token_that_cannot_be_is_not_made(
+async def test_join_token_with_an_invalid_name_or_lifetime_is_refused(
     member: Member, node: str, lifetime: datetime.timedelta, words: str
 ) -> None:
     milliseconds = int(lifetime.total_seconds() * 1000)

@@ -65,7 +65,9 @@ async def pods(api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Asy
         await machines.stop(name)
 
 
-async def test_three_lost_volumes_beside_two_silent_members(pods: Pods, api: Api, caplog) -> None:
+async def test_founders_with_lost_volumes_form_no_new_cluster_while_other_members_are_down(
+    pods: Pods, api: Api, caplog
+) -> None:
     first, *_ = await asyncio.gather(*pods.start(*ADDRESSES, "n4", "n5"))
     filled = api.objects[RECORD]
     assert filled["immutable"]
@@ -82,7 +84,9 @@ async def test_three_lost_volumes_beside_two_silent_members(pods: Pods, api: Api
     await pods.machines.waits("n1", NodePhase.WAITS_FOR_REPLACE)
 
 
-async def test_a_founder_that_died_after_the_record_goes_on(pods: Pods, api: Api) -> None:
+async def test_founder_that_crashed_after_writing_the_record_resumes_with_the_same_cluster_id(
+    pods: Pods, api: Api
+) -> None:
     founder, *others = pods.start(*ADDRESSES)
     with failpoints.enabled("formation.before_founding", "error"), pytest.raises(OSError):
         await founder
@@ -91,7 +95,9 @@ async def test_a_founder_that_died_after_the_record_goes_on(pods: Pods, api: Api
     assert {one.cluster_id for one in identities} == {recorded}
 
 
-async def test_a_founder_that_lost_its_volume_there_needs_a_new_record(pods, api) -> None:
+async def test_founder_that_loses_its_volume_during_bootstrap_waits_for_a_new_record(
+    pods, api
+) -> None:
     founder, *others = pods.start(*ADDRESSES)
     with failpoints.enabled("formation.before_founding", "error"), pytest.raises(OSError):
         await founder
@@ -102,7 +108,9 @@ async def test_a_founder_that_lost_its_volume_there_needs_a_new_record(pods, api
     assert len({one.cluster_id for one in await asyncio.gather(*again, *others)}) == 1
 
 
-async def test_an_empty_record_does_not_outweigh_the_file_of_a_former_member(pods, api) -> None:
+async def test_former_members_with_wiped_disks_do_not_bootstrap_despite_an_empty_record(
+    pods, api
+) -> None:
     await asyncio.gather(*pods.start(*ADDRESSES))
     for name in ADDRESSES:
         await pods.machines.stop(name)
@@ -113,7 +121,7 @@ async def test_an_empty_record_does_not_outweigh_the_file_of_a_former_member(pod
 
 
 @pytest.mark.parametrize("cause", ["does not exist", "HTTP 401", "CERTIFICATE_VERIFY_FAILED"])
-async def test_nobody_founds_until_the_record_can_be_read(pods, api, tmp_path, caplog, cause):
+async def test_bootstrap_waits_until_the_record_is_readable(pods, api, tmp_path, caplog, cause):
     ca_file = tmp_path / "account/ca.crt"
     trusted = ca_file.read_bytes()
     if cause == "does not exist":
@@ -141,7 +149,7 @@ async def test_empty_founders_join_a_restored_node(pods: Pods, api: Api, tmp_pat
     assert {one.cluster_id for one in identities} == {"restored"}
 
 
-async def test_the_first_writer_wins(pods: Pods, api: Api) -> None:
+async def test_concurrent_write_of_the_record_is_not_overwritten(pods: Pods, api: Api) -> None:
     api.before_update = lambda: api.put(RECORD, data={"cluster-id": "other", "founders": "n1@0"})
     recorded = await pods.record.fill(FoundingRecord("mine", frozenset({"n1@1"})))
     assert recorded == FoundingRecord("other", frozenset({"n1@0"}))
@@ -151,14 +159,14 @@ async def test_the_first_writer_wins(pods: Pods, api: Api) -> None:
         await pods.record.fill(recorded)
 
 
-async def test_another_config_map_is_not_overwritten(pods: Pods, api: Api) -> None:
+async def test_unrelated_config_map_is_not_overwritten(pods: Pods, api: Api) -> None:
     api.put(RECORD, data={"quorepo.toml": "…"})
     pods.start(*ADDRESSES)
     await pods.founders_wait(NodePhase.WAITS_FOR_CLUSTER)
     assert api.objects[RECORD]["data"] == {"quorepo.toml": "…"}
 
 
-async def test_a_member_fills_a_record_that_was_made_again(pods: Pods, api: Api, caplog) -> None:
+async def test_member_refills_a_recreated_record(pods: Pods, api: Api, caplog) -> None:
     member, *_ = await asyncio.gather(*pods.start(*ADDRESSES))
     before = api.objects.pop(RECORD)["data"]
     keeper = asyncio.create_task(refill_record_forever(pods.record, member, 0.01))
@@ -168,7 +176,7 @@ async def test_a_member_fills_a_record_that_was_made_again(pods: Pods, api: Api,
     keeper.cancel()
 
 
-async def test_a_node_knows_the_records_copy_of_the_ca(api: Api, tmp_path: Path) -> None:
+async def test_ca_certificate_is_read_from_the_record(api: Api, tmp_path: Path) -> None:
     api.objects[RECORD]["data"] = {"cluster-id": "c1", "ca.pem": "the first CA"}
     record = KubernetesRecord("git-cluster", tmp_path / "ca.pem")
     await record.read()

@@ -127,7 +127,7 @@ async def test_emptied_founder_never_founds_a_second_cluster(
     founder.task.cancel()
 
 
-async def test_emptied_disk_waits_until_somebody_asks_for_it_unless_configured(
+async def test_emptied_node_waits_for_node_replace_if_automatic_rejoin_is_off(
     network: Network, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     nodes = [Node(network, tmp_path, name) for name in PEERS]
@@ -180,7 +180,7 @@ async def recovered_with_n2_emptied(tmp_path: Path) -> tuple[Recovered, str]:
 
 
 @pytest.mark.parametrize("rejoin_empty", [False, True])
-async def test_emptied_node_that_a_recovered_cluster_adds_joins_that_one(
+async def test_emptied_node_joins_the_recovered_cluster_that_adds_it(
     tmp_path: Path, rejoin_empty: bool
 ) -> None:
     """It was accepted by n3, and wrote down the id of the old cluster, which n1 had told first."""
@@ -193,7 +193,7 @@ async def test_emptied_node_that_a_recovered_cluster_adds_joins_that_one(
     assert after.rejoined == ["n3"]  # the old cluster is not asked
 
 
-async def test_emptied_node_that_comes_back_by_itself_joins_the_cluster_that_accepts(
+async def test_automatic_rejoin_joins_the_cluster_that_accepts_the_node(
     tmp_path: Path,
 ) -> None:
     after, cluster_id = await recovered_with_n2_emptied(tmp_path)
@@ -201,7 +201,7 @@ async def test_emptied_node_that_comes_back_by_itself_joins_the_cluster_that_acc
     assert after.rejoined == ["n1", "n3"]
 
 
-async def test_unreachable_peer_is_waited_for_not_guessed(network: Network, tmp_path: Path) -> None:
+async def test_formation_waits_for_an_unreachable_peer(network: Network, tmp_path: Path) -> None:
     class Refusing(Network):
         async def identify(
             self, peer: PeerAddress, request: peer_pb2.IdentifyRequest, timeout_s: float

@@ -37,7 +37,7 @@ async def test_identical_nodes_form_one_cluster(machines: Machines) -> None:
     assert {r.node: r.peer_address for r in founding.replicas} == ADDRESSES
 
 
-async def test_nobody_begins_before_all_are_heard(machines: Machines) -> None:
+async def test_formation_waits_until_all_nodes_have_answered(machines: Machines) -> None:
     tasks = [machines.start("n1"), machines.start("n3")]
     done, _ = await asyncio.wait(tasks, timeout=0.3)
     assert not done
@@ -45,7 +45,9 @@ async def test_nobody_begins_before_all_are_heard(machines: Machines) -> None:
 
 
 @pytest.mark.parametrize("step", STEPS)
-async def test_a_death_at_any_step_leaves_one_cluster(tmp_path: Path, step: str) -> None:
+async def test_crash_at_any_step_of_formation_gives_exactly_one_cluster(
+    tmp_path: Path, step: str
+) -> None:
     """Whoever gets there first dies there; it starts again, and one cluster comes of it."""
     machines = Machines(tmp_path, random.Random(1))
     for name in ADDRESSES:
@@ -64,7 +66,9 @@ async def test_a_death_at_any_step_leaves_one_cluster(tmp_path: Path, step: str)
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_starts_and_deaths_in_any_order_leave_one_cluster(tmp_path: Path, seed: int) -> None:
+async def test_random_starts_and_crashes_give_exactly_one_cluster(
+    tmp_path: Path, seed: int
+) -> None:
     rng = random.Random(seed)
     machines = Machines(tmp_path, rng)
     seen: set[str] = set()
@@ -96,7 +100,7 @@ async def test_nodes_that_expect_different_members_wait(
     assert "cluster.join and cluster.bootstrap_expect must be the same" in caplog.text
 
 
-async def test_two_nodes_of_one_name_are_told_so(machines: Machines) -> None:
+async def test_duplicate_node_name_is_fatal(machines: Machines) -> None:
     machines.start("n1")
     machines.start("n2")
     data_dir = _made(machines.root / "other" / "data")
@@ -108,7 +112,7 @@ async def test_two_nodes_of_one_name_are_told_so(machines: Machines) -> None:
             await machines.tasks[name]
 
 
-async def test_an_emptied_disk_rejoins_or_waits(machines: Machines) -> None:
+async def test_emptied_node_rejoins_only_if_automatic_rejoin_is_on(machines: Machines) -> None:
     identities = await asyncio.gather(*(machines.start(name) for name in ADDRESSES))
     await machines.stop("n1")
     machines.wipe("n1")
@@ -122,7 +126,7 @@ async def test_an_emptied_disk_rejoins_or_waits(machines: Machines) -> None:
     assert machines.members == {again.replica_id}
 
 
-async def test_no_second_cluster_begins_over_emptied_disks(machines: Machines) -> None:
+async def test_nodes_with_wiped_disks_refuse_to_form_a_second_cluster(machines: Machines) -> None:
     """All disks are gone, the files beside the certificates are not: that is no first start."""
     await asyncio.gather(*(machines.start(name) for name in ADDRESSES))
     for name in ADDRESSES:
@@ -146,7 +150,7 @@ async def test_a_node_bootstraps_once(machines: Machines) -> None:
         await machines.start("n1", expect=0, contacts=(), bootstrap=True)
 
 
-async def test_a_node_joins_a_member(machines: Machines) -> None:
+async def test_new_node_joins_through_an_existing_member(machines: Machines) -> None:
     founder = await machines.start("n1", expect=0, contacts=(), bootstrap=True)
     joiner = machines.start("n4", expect=0, contacts=(ADDRESSES["n1"], "nowhere:1"))
     identity = await joiner

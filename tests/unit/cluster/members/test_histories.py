@@ -69,7 +69,7 @@ def test_a_log_is_behind_unless_the_other_adds_only_noops(other, expected):
     ],
     ids=["later term", "compacted", "replaced no-op"],
 )
-def test_a_log_that_lacks_no_change_of_the_newest_leader_is_not_behind(own, other):
+def test_log_with_all_changes_of_the_newest_leader_is_not_behind(own, other):
     assert not own.is_behind(other)
 
 
@@ -83,7 +83,9 @@ def test_a_log_that_lacks_no_change_of_the_newest_leader_is_not_behind(own, othe
         (EntryStamp(1, 5), EntryStamp(2, 5), DIFFERENT),
     ],
 )
-def test_entries_are_the_same_only_with_a_known_equal_time_and_no_other_term(one, other, expected):
+def test_entries_match_only_if_their_times_are_equal_and_their_terms_do_not_differ(
+    one, other, expected
+):
     for pair in itertools.permutations(LogSummary({1: stamp}, 1) for stamp in (one, other)):
         assert compare(*pair, may_be_restored=False).relation == expected
 

@@ -29,7 +29,7 @@ def secret(tmp_path: Path) -> Path:
     return tmp_path / "secret"
 
 
-async def test_a_later_node_does_not_stand_in_for_a_founder(machines, secret) -> None:
+async def test_additional_node_does_not_count_as_a_missing_founder(machines, secret) -> None:
     """Its name is the first, and with it three nodes are there."""
     tasks = [machines.start(name, secret_file=secret) for name in ("a4", "n1", "n2")]
     done, _ = await asyncio.wait(tasks, timeout=0.3)
@@ -40,7 +40,7 @@ async def test_a_later_node_does_not_stand_in_for_a_founder(machines, secret) ->
     assert machines.members == {later.replica_id}
 
 
-async def test_one_running_founder_is_enough_to_ask(machines, secret) -> None:
+async def test_new_node_joins_while_only_one_founder_is_running(machines, secret) -> None:
     await asyncio.gather(*(machines.start(name, secret_file=secret) for name in ADDRESSES))
     await machines.stop("n1")
     await machines.stop("n3")
@@ -61,7 +61,7 @@ async def test_a_node_that_was_a_member_waits_for_an_operator(machines, secret) 
     await machines.waits("n4", NodePhase.WAITS_FOR_ADD)
 
 
-async def test_a_proof_is_for_one_replica_and_one_secret(machines, secret) -> None:
+async def test_join_proof_is_valid_only_for_its_replica_id_and_secret(machines, secret) -> None:
     await asyncio.gather(*(machines.start(name, secret_file=secret) for name in ADDRESSES))
     asked: list[peer_pb2.RejoinRequest] = []
 
@@ -83,7 +83,7 @@ async def test_a_proof_is_for_one_replica_and_one_secret(machines, secret) -> No
     assert not await member.shares_secret(peer_pb2.RejoinRequest(replica_id="n5@0"))
 
 
-async def test_a_new_name_displaces_no_replica_of_any_group() -> None:
+async def test_join_is_refused_if_any_group_already_has_the_node_name() -> None:
     """The newcomer has heard a member that is behind; only the other group has its name."""
     configurations = [
         log_pb2.Configuration(replicas=[voter("n1", "n1@0", "a:1")]),

@@ -71,7 +71,7 @@ def step(
 THREE = configuration(ME, "n2@b", "n3@c")
 
 
-def test_a_newcomer_is_a_learner_first_and_then_votes() -> None:
+def test_new_node_is_added_as_a_learner_and_then_promoted() -> None:
     added = step(status(THREE), change(ADD, "n4@d"))
     assert added is not None
     assert added.configuration is not None
@@ -97,7 +97,7 @@ def test_a_demoted_voter_stays_a_learner_even_on_a_new_disk() -> None:
         assert step(learner, None, kept=("n3@c",)) is None
 
 
-def test_a_newcomer_that_is_not_ready_is_not_counted() -> None:
+def test_lagging_unreachable_or_low_disk_learner_is_not_promoted() -> None:
     four = configuration(ME, "n2@b", "n3@c", learners=("n4@d",))
     for picture, words in (
         (status(four, lag=500), "500 entries behind"),
@@ -110,7 +110,7 @@ def test_a_newcomer_that_is_not_ready_is_not_counted() -> None:
         assert words in waits.reason
 
 
-def test_a_newcomer_that_lacks_one_entry_may_lack_all_packs() -> None:
+def test_learner_that_is_still_fetching_packs_is_not_promoted() -> None:
     """It was promoted with 64 entries to go, whatever they named, and held up the majority."""
     four = configuration(ME, "n2@b", "n3@c", learners=("n4@d",))
     waits = step(status(four, lag=1), change(ADD, "n4@d"), behind=True)
@@ -118,7 +118,7 @@ def test_a_newcomer_that_lacks_one_entry_may_lack_all_packs() -> None:
     assert (waits.kind, waits.reason) == ("wait", "it is fetching the packs that the log names")
 
 
-def test_a_learner_has_caught_up_when_a_round_takes_it_little_time() -> None:
+def test_learner_counts_as_caught_up_after_a_short_replication_round() -> None:
     now = 0.0
     rounds = Rounds(lambda: now)
     four = configuration(ME, "n2@b", "n3@c", learners=("n4@d",))
@@ -137,7 +137,7 @@ def test_a_learner_has_caught_up_when_a_round_takes_it_little_time() -> None:
     assert rounds.caught_up(status(four)) == {"n4@d"}
 
 
-def test_a_learner_that_is_kept_one_stays() -> None:
+def test_permanent_learner_is_promoted_only_on_request() -> None:
     four = configuration(ME, "n2@b", "n3@c", learners=("n4@d",))
     assert step(status(four), change(ADD, "n4@d", keep=True), kept=("n4@d",)) is None
     assert is_done(change(ADD, "n4@d", keep=True), four)
@@ -156,7 +156,7 @@ def test_a_learner_whose_promotion_was_cancelled_votes_once_it_has_caught_up() -
     assert promoted.kind == "promote"
 
 
-def test_a_leader_hands_over_before_it_goes() -> None:
+def test_leader_hands_over_before_its_own_removal() -> None:
     gone = step(status(THREE), change(REMOVE, ME))
     assert gone is not None
     assert (gone.kind, gone.target) == ("transfer", "n3@c")
@@ -174,13 +174,13 @@ def test_removal_waits_when_it_would_cost_the_majority() -> None:
     assert dead.kind == "remove"
 
 
-def test_the_directory_lets_a_replica_go_last() -> None:
+def test_replica_is_removed_from_the_directory_group_last() -> None:
     waits = step(status(THREE), change(REMOVE, "n2@b"), others_done=False)
     assert waits is not None
     assert waits.kind == "wait"
 
 
-def test_the_leader_that_goes_does_not_wait_for_the_groups_that_let_it_go_already() -> None:
+def test_leader_being_removed_hands_over_without_waiting_for_the_other_groups() -> None:
     """It never hears of it: it led the directory, waited, and its removal never ended."""
     gone = step(status(THREE), change(REMOVE, ME), others_done=False)
     assert gone is not None
@@ -199,7 +199,7 @@ def test_replace_removes_the_old_replica_first_and_permanently() -> None:
     assert second.kind == "add"
 
 
-def test_a_cancelled_newcomer_leaves_whatever_it_became() -> None:
+def test_cancelled_add_removes_the_new_replica_whether_learner_or_voter() -> None:
     running = change(ADD, "n4@d", state=CANCELLING)
     for four in (
         configuration(ME, "n2@b", "n3@c", learners=("n4@d",)),
@@ -245,14 +245,14 @@ def carried_out(
     raise AssertionError("the leader goes round in circles")
 
 
-def test_a_drained_leader_of_last_resort_may_lead_again_once_it_is_undrained() -> None:
+def test_drained_leader_without_a_successor_is_eligible_again_once_undrained() -> None:
     """n1 and n2 were drained when n3 died for good. The step for n1 was to hand over, to nobody."""
     ended, left = carried_out(drained("n1", "n2"), None, draining=("n2",))
     assert ended == drained("n2")
     assert left is None
 
 
-def test_another_node_is_undrained_while_a_drained_one_leads() -> None:
+def test_follower_can_be_undrained_while_a_drained_node_leads() -> None:
     ended, left = carried_out(drained("n1", "n2"), None, draining=("n1",))
     assert left is not None
     assert (left.kind, left.target) == ("transfer", "n2@b")
@@ -268,13 +268,13 @@ def test_a_dead_node_is_replaced_while_all_others_are_drained() -> None:
     assert is_done(running, ended)
 
 
-def test_a_drained_leader_of_last_resort_hands_over_as_soon_as_it_can() -> None:
+def test_drained_leader_hands_over_as_soon_as_an_eligible_voter_is_reachable() -> None:
     back = step(status(drained("n1", "n2")), None, draining=("n1", "n2"))
     assert back is not None
     assert (back.kind, back.target) == ("transfer", "n3@c")
 
 
-def test_who_may_lead_again_is_marked_while_a_change_waits_for_that() -> None:
+def test_undrained_voter_becomes_eligible_while_the_leaders_removal_waits() -> None:
     """`node remove n1` waited for somebody to take over, and the mark of n2 for its end."""
     waiting = status(drained("n2"), silent=("n3@c",))
     marked = step(waiting, change(REMOVE, ME))
@@ -285,8 +285,11 @@ def test_who_may_lead_again_is_marked_while_a_change_waits_for_that() -> None:
     assert (gone.kind, gone.target) == ("transfer", "n2@b")
 
 
-def test_who_went_only_to_come_back_is_expected() -> None:
-    """Found by `test_a_replaced_node_whose_leader_dies`: leaders died in between in every group."""
+def test_node_that_removed_its_old_replica_to_rejoin_is_still_expected() -> None:
+    """Found by `test_node_replacement_completes_after_the_leader_is_killed`.
+
+    Leaders died in between in every group.
+    """
     before = configuration("n1@a", "n2@b", "n3@c")
     assert [expects(before, node) for node in ("n1", "n3", "n4")] == [True, True, False]
     replaced = without(before, "n3@c")

@@ -40,7 +40,9 @@ def test_removal_is_recorded_in_the_configuration_itself() -> None:
         (configuration(LEADER, "n3@c", removed=("n4@d",)), "must not shrink"),
     ],
 )
-def test_leader_denies_to_forget_a_removal(proposed: log_pb2.Configuration, words: str) -> None:
+def test_configuration_change_that_drops_a_removal_record_is_denied(
+    proposed: log_pb2.Configuration, words: str
+) -> None:
     for replica in proposed.replicas[1:]:
         replica.votes = False
     assert words in why_change_is_unsafe(configuration(LEADER, removed=("n2@b",)), proposed, LEADER)
@@ -80,7 +82,7 @@ def rejoin_as(replica_id: str) -> peer_pb2.RejoinRequest:
     )
 
 
-async def test_emptied_disk_comes_back_and_leaves_a_record() -> None:
+async def test_rejoin_with_an_emptied_disk_records_the_old_replica_as_removed() -> None:
     host = LeadingHost(configuration(LEADER, "n2@b", "n3@c"))
     assert (await membership(host).rejoin(rejoin_as("n2@new"))).accepted
     last = host.history[-1]
@@ -102,7 +104,7 @@ def roster(*configurations: log_pb2.Configuration) -> Roster:
     return Roster(lambda: configurations)
 
 
-def test_everyone_is_heard_but_who_was_removed() -> None:
+def test_only_removed_replicas_are_refused() -> None:
     known = roster(configuration(LEADER, "n2@new", removed=("n2@b", "n3@c")))
     for heard in (LEADER, "n2@new", "n2@newer", "n3@d", "n9@x"):
         assert known.replica_problem(heard) == ""
@@ -118,7 +120,7 @@ def test_a_node_is_removed_when_no_replica_of_it_is_left() -> None:
     assert re.search("quorepo node export .* a new volume", known.node_problem("n3"))
 
 
-def test_a_replica_is_heard_as_long_as_one_group_has_it() -> None:
+def test_replica_is_accepted_while_any_group_still_has_it() -> None:
     known = roster(configuration(LEADER, removed=("n2@b",)), configuration(LEADER, "n2@b"))
     assert known.replica_problem("n2@b") == ""
     assert known.node_problem("n2") == ""

@@ -25,7 +25,7 @@ def status_of(watch):
     return status
 
 
-async def test_a_new_disk_is_incomplete_until_it_has_heard_a_member(tmp_path):
+async def test_new_disk_has_incomplete_safeguards_until_a_member_reports_its_settings(tmp_path):
     new = start(tmp_path, "n2", is_new_disk=True)
     assert read_safeguards(tmp_path / "n2").incomplete
     await new.record_statuses(["n1"], [])
@@ -38,14 +38,16 @@ async def test_a_new_disk_is_incomplete_until_it_has_heard_a_member(tmp_path):
 
 
 @pytest.mark.parametrize(("others", "incomplete"), [("n1 n2 n3 n5", True), ("n1 n5", False)])
-async def test_new_disks_trust_each_other_only_as_a_majority(tmp_path, others, incomplete):
+async def test_settings_from_other_new_disks_suffice_only_if_they_are_a_majority(
+    tmp_path, others, incomplete
+):
     """Nodes that are added together must hear an old one, but founders have only each other."""
     new = start(tmp_path, "n4", is_new_disk=True)
     await new.record_statuses(others.split(), [status_of(start(tmp_path, "n5", is_new_disk=True))])
     assert new.known.incomplete == incomplete
 
 
-async def test_a_member_that_is_down_counts_until_it_is_removed(tmp_path):
+async def test_settings_of_a_down_member_apply_until_it_is_removed(tmp_path):
     await start(tmp_path, "n2").record_statuses(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
     restarted, new = start(tmp_path, "n2"), start(tmp_path, "n3", is_new_disk=True)
     await restarted.record_statuses(["n1", "n3"], [])
@@ -56,7 +58,7 @@ async def test_a_member_that_is_down_counts_until_it_is_removed(tmp_path):
     assert new.in_force() == LAX
 
 
-async def test_a_value_ends_when_the_last_member_drops_it(tmp_path):
+async def test_safeguard_is_lifted_when_the_last_member_drops_the_setting(tmp_path):
     second, third = start(tmp_path, "n2"), start(tmp_path, "n3")
     for watch in (second, third):
         await watch.record_statuses(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
@@ -68,13 +70,13 @@ async def test_a_value_ends_when_the_last_member_drops_it(tmp_path):
     assert second.in_force() == LAX
 
 
-async def test_a_member_of_the_last_release_keeps_no_node_waiting(tmp_path):
+async def test_new_disk_does_not_wait_for_the_settings_of_a_previous_release_member(tmp_path):
     new = start(tmp_path, "n2", is_new_disk=True)
     await new.record_statuses(["n1"], [CoreStatus(node="n1")])
     assert new.in_force() == LAX
 
 
-async def test_a_damaged_file_is_incomplete_until_it_is_rewritten(tmp_path):
+async def test_damaged_safeguards_file_counts_as_incomplete_until_rewritten(tmp_path):
     watch = start(tmp_path, "n2")
     await watch.record_statuses(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
     (tmp_path / "n2" / FILE_NAME).write_bytes(b"\xff" * 100)
@@ -84,13 +86,13 @@ async def test_a_damaged_file_is_incomplete_until_it_is_rewritten(tmp_path):
     assert start(tmp_path, "n2").in_force() == STRICT
 
 
-async def test_a_member_that_knows_all_settings_completes_a_new_disk_without_a_majority(tmp_path):
+async def test_one_fully_informed_member_completes_the_safeguards_of_a_new_disk(tmp_path):
     new = start(tmp_path, "n5", is_new_disk=True)
     await new.record_statuses(["n1", "n2", "n3", "n4"], [status_of(start(tmp_path, "n1", STRICT))])
     assert new.in_force() == STRICT
 
 
-async def test_a_disk_of_the_last_release_is_complete_without_an_answer(tmp_path):
+async def test_upgraded_disk_has_complete_safeguards_without_hearing_from_members(tmp_path):
     old = start(tmp_path, "n2")
     assert read_safeguards(tmp_path / "n2") is None
 
@@ -98,7 +100,7 @@ async def test_a_disk_of_the_last_release_is_complete_without_an_answer(tmp_path
     assert old.in_force() == LAX
 
 
-async def test_a_member_polls_the_others_often_only_until_it_has_heard_one(tmp_path, monkeypatch):
+async def test_members_are_polled_quickly_only_until_the_first_answer(tmp_path, monkeypatch):
     new, strict = start(tmp_path, "n2", is_new_disk=True), start(tmp_path, "n1", STRICT)
     others = mock.Mock(side_effect=[None, ["n1"], ["n1"], ["n1"], asyncio.CancelledError])
     ask = mock.AsyncMock(side_effect=[[], [status_of(strict)]])

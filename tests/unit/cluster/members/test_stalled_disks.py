@@ -79,7 +79,7 @@ class Disks:
 
 
 @pytest.mark.parametrize("sync_s", [3.1, 3.5, 9, 20, math.inf])
-def test_a_stall_on_all_disks_moves_no_leader_from_its_start_to_its_end(tmp_path, sync_s):
+def test_stall_of_all_disks_causes_no_handover(tmp_path, sync_s):
     for seed in range(4):
         chance = random.Random(seed)
         begins = {node: STALL_AT + chance.uniform(0, 1.5) for node in names(3)}
@@ -93,7 +93,7 @@ def test_a_stall_on_all_disks_moves_no_leader_from_its_start_to_its_end(tmp_path
 
 
 @pytest.mark.parametrize("sync_s", [3.5, 9, math.inf])
-def test_a_stall_of_the_leaders_disk_alone_moves_it_within_five_more_seconds(tmp_path, sync_s):
+def test_stall_of_only_the_leaders_disk_causes_a_handover_within_seconds(tmp_path, sync_s):
     for seed in range(5):
         disks = Disks(tmp_path, stall_of(["n1"], sync_s), seed)
         (moved_at,) = disks.run(25)
@@ -124,14 +124,14 @@ def test_a_handover_that_failed_is_not_repeated_at_once(tmp_path):
     assert 2 <= len(attempts) <= 6
 
 
-def test_a_stall_that_follows_the_leadership_moves_it_ever_more_rarely(tmp_path):
+def test_handovers_back_off_if_the_disk_of_each_new_leader_stalls(tmp_path):
     disks = Disks(tmp_path, lambda *when: stall_of([disks.model.leaders[1]], 3.5)(*when), 0)
     moves = disks.run(120)
     assert len(moves) >= 2
     assert min(later - earlier for earlier, later in itertools.pairwise(moves)) >= 20
 
 
-async def test_the_probe_reports_a_hung_write_but_no_pause_of_the_machine(tmp_path, monkeypatch):
+async def test_disk_probe_reports_a_hung_write_but_not_a_suspended_machine(tmp_path, monkeypatch):
     now, released = 0.0, threading.Event()
     probe = DiskProbe(tmp_path, oldest_pack_write_s=float, monotonic=lambda: now)
     monkeypatch.setattr(probe, "_write", lambda: released.wait() and 0.0)

@@ -32,7 +32,7 @@ async def reconcile(*replicas):
     return host, driver
 
 
-async def test_the_level_does_not_rise_past_a_hold_that_was_not_read():
+async def test_level_does_not_rise_while_the_member_table_is_unreadable():
     _, driver = await reconcile(voter("n2", "n2@b", "n2:1"))
     driver.propose_own.assert_not_called()
 

@@ -55,7 +55,7 @@ class Members:
         return answer
 
 
-async def test_verify_answers_before_all_are_compared(monkeypatch):
+async def test_verify_answers_before_all_states_are_compared(monkeypatch):
     monkeypatch.setattr(member_calls, "_STATUS_TIMEOUT_S", 0)
     members = Members()
 
@@ -68,7 +68,7 @@ async def test_verify_answers_before_all_are_compared(monkeypatch):
 
 
 @pytest.mark.parametrize("how", ["silent", "behind"])
-async def test_a_member_that_was_left_out_is_named_although_it_answers_later(how):
+async def test_member_skipped_by_verify_is_reported_as_unreachable_although_it_answers_later(how):
     members = Members()
     getattr(members, how).add("n3")
     await members.finished()

@@ -40,7 +40,7 @@ def send_slowly(progress, size_mb):
 @pytest.mark.parametrize(
     ("leader_mb", "other_mb", "kept"), [(2, 3, "leader"), (1, 5, "other"), (6, 11, "other")]
 )
-async def test_one_slow_copy_continues_however_unevenly_they_ran(copies, leader_mb, other_mb, kept):
+async def test_only_one_of_two_slow_copies_runs_at_a_time(copies, leader_mb, other_mb, kept):
     send_slowly(copies.running["leader"].progress, leader_mb)
     send_slowly(copies.running["other"].progress, other_mb)
     copies.update()
@@ -50,7 +50,7 @@ async def test_one_slow_copy_continues_however_unevenly_they_ran(copies, leader_
     assert set(copies.running) == {"leader", "other"} - {kept}
 
 
-async def test_the_leader_does_not_wait_for_a_hung_peer_with_large_buffers(copies):
+async def test_copy_to_the_leader_is_not_paused_for_a_hung_peer_with_large_buffers(copies):
     send_slowly(copies.running["leader"].progress, 1)
     hung = copies.running["other"].progress
     hung.wrote(8 * MB, seconds=0)
@@ -64,7 +64,9 @@ async def test_the_leader_does_not_wait_for_a_hung_peer_with_large_buffers(copie
     ("leader_s", "other_s", "is_spared"),
     [(0.12, 0.01, True), (0, 0.01, True), (0.3, 0.05, False), (0.003, 0.002, False), (0, 0, False)],
 )
-async def test_a_busy_neighbour_does_not_pull_from_afar(copies, leader_s, other_s, is_spared):
+async def test_copy_to_a_much_nearer_node_is_not_paused_for_a_slow_copy_to_the_leader(
+    copies, leader_s, other_s, is_spared
+):
     copies.round_trip_s = {"leader": leader_s, "other": other_s}.get
     for copy in copies.running.values():
         send_slowly(copy.progress, 2)
@@ -73,7 +75,7 @@ async def test_a_busy_neighbour_does_not_pull_from_afar(copies, leader_s, other_
 
 
 @pytest.mark.parametrize("leader", ["leader", None])
-async def test_a_push_waits_for_a_moving_copy_while_raft_reconnects(copies, leader):
+async def test_push_waits_for_a_progressing_copy_while_raft_reconnects(copies, leader):
     copies.running["other"].task.set_result(None)
     copies.update()
     copies.status().leader = leader
@@ -82,7 +84,7 @@ async def test_a_push_waits_for_a_moving_copy_while_raft_reconnects(copies, lead
     assert copies.may_succeed()
 
 
-async def test_a_moving_copy_outlasts_a_short_loss_of_rafts_connection(monkeypatch):
+async def test_progressing_copy_survives_a_short_loss_of_the_raft_connection(monkeypatch):
     monkeypatch.setattr(transfers, "_POLL_INTERVAL_S", 0)
     checks = []
 

@@ -79,14 +79,14 @@ def undelete(replica):
     assert not replica.store.deleted_among([REPOSITORY])
 
 
-def test_cold_forks_and_an_undeletion_make_no_folder(replica):
+def test_fork_and_undelete_of_an_evicted_repository_create_no_folder(replica):
     replica.evict(ONE, TWO)
     replica.apply(fork("a"), fork("b", "a"))
     undelete(replica)
     assert list(replica.layout.state_dir.glob("*/*.git")) == []
 
 
-def test_peeled_tags_follow_forks_and_an_undeletion_and_cost_the_evictor_nothing(replica):
+def test_peeled_tags_survive_fork_and_undelete_and_are_no_eviction_candidates(replica):
     (replica.layout.repository(REPOSITORY) / "peeled").write_bytes(b"tags")
     replica.evict(ONE, TWO)
     replica.apply(fork("a"))
@@ -97,7 +97,7 @@ def test_peeled_tags_follow_forks_and_an_undeletion_and_cost_the_evictor_nothing
     assert list(last_uses(replica.layout)) == []
 
 
-def test_a_partly_cold_repository_keeps_and_passes_on_the_packs_that_are_here(replica):
+def test_local_packs_of_a_partly_evicted_repository_survive_fork_and_undelete(replica):
     replica.evict(ONE)
     replica.push(3)
     replica.apply(fork("a"), fork("b", "a"))
@@ -118,20 +118,20 @@ def test_a_replay_finishes_a_fork_whose_source_was_evicted_after_the_crash(repli
     assert replica.packs("a") == {THREE}
 
 
-def test_a_pushed_pack_is_placed_although_it_is_stored(replica):
+def test_pushed_pack_is_put_on_disk_although_the_tier_already_has_it(replica):
     replica.evict(ONE, TWO)
     replica.push(1, "other")
     assert replica.packs("other") == {ONE}
 
 
-def test_a_cold_replica_takes_the_new_pack_of_a_replacement(replica):
+def test_evicted_repository_gets_the_new_pack_of_a_repack(replica):
     replica.evict(ONE, TWO)
     stage_pack(replica.layout, THREE)
     replica.apply(replacement([1, 2], [3]))
     assert replica.packs(REPOSITORY) == {THREE}
 
 
-def test_only_an_unstored_lfs_file_must_be_here(replica):
+def test_only_lfs_files_that_the_tier_lacks_must_be_on_disk(replica):
     replica.apply(adding(b"old"), stored(lfs_name(oid_of(b"old"))))
     looked_for = []
     replica.store.on_lfs_files = looked_for.extend
@@ -140,7 +140,7 @@ def test_only_an_unstored_lfs_file_must_be_here(replica):
     assert looked_for == [oid_of(b"new")]
 
 
-def test_the_sweep_frees_replaced_packs_that_only_a_cold_fork_names(replica):
+def test_sweep_frees_replaced_packs_that_only_an_evicted_fork_references(replica):
     replica.apply(fork("a"))
     replica.evict(ONE, TWO, repository_id="a")
     stage_pack(replica.layout, THREE)
@@ -154,7 +154,7 @@ def test_the_sweep_frees_replaced_packs_that_only_a_cold_fork_names(replica):
     assert list(replica.layout.retired_pack_folder.iterdir()) == []
 
 
-def test_a_peer_gets_a_stored_pack_from_a_fork_or_an_answer_without_a_search(replica, monkeypatch):
+def test_evicted_pack_is_served_from_a_fork_or_not_found_without_a_disk_scan(replica, monkeypatch):
     monkeypatch.setattr("quorepo.cluster.packs.pack_files.pack_copies", None)
     replica.apply(fork("a"))
     replica.evict(ONE)
@@ -168,7 +168,7 @@ def test_a_peer_gets_a_stored_pack_from_a_fork_or_an_answer_without_a_search(rep
 
 
 @pytest.mark.parametrize(("is_out_of_space", "kept_s"), [(False, KEPT_S), (True, KEPT_S_MIN)])
-async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
+async def test_snapshot_lists_and_pins_only_packs_that_the_tier_lacks(
     replica, is_out_of_space, kept_s
 ):
     replica.push(3)

@@ -132,7 +132,7 @@ def test_torn_packs_are_restored_without_a_state(disk: Disk) -> None:
     assert not disk.paths(3)[0].exists()
 
 
-def test_other_bytes_than_the_named_ones_are_refused_on_every_replica(disk: Disk) -> None:
+def test_inline_pack_with_a_wrong_digest_is_rejected(disk: Disk) -> None:
     body = push(3)
     body.packs_added[0].pack += b"x"
     disk.log.entries.pop()
@@ -144,7 +144,7 @@ def test_other_bytes_than_the_named_ones_are_refused_on_every_replica(disk: Disk
     assert not disk.paths(3)[0].exists()
 
 
-def test_bytes_in_a_replacement_are_refused(disk: Disk) -> None:
+def test_inline_pack_in_a_replace_packs_command_is_rejected(disk: Disk) -> None:
     body = log_pb2.ReplacePacks(
         repository_id=REPOSITORY, removed=[inline(1).digest], added=[inline(9)],
         object_format=log_pb2.OBJECT_FORMAT_SHA1,
@@ -155,7 +155,7 @@ def test_bytes_in_a_replacement_are_refused(disk: Disk) -> None:
     assert result.rejection.reason == log_pb2.REJECTION_REASON_INVALID
 
 
-def test_what_a_power_cut_leaves_of_a_pack_is_made_whole_from_the_journal(disk: Disk) -> None:
+def test_packs_torn_by_a_power_cut_are_restored_from_the_journal(disk: Disk) -> None:
     """The state may have reached the disk before the files that it names."""
     disk.paths(1)[0].write_bytes(b"")
     disk.paths(1)[1].write_bytes(bytes(len(inline(1).index)))
@@ -199,7 +199,7 @@ def test_a_power_cut_after_a_shared_entry_loses_none_of_its_packs(disk: Disk) ->
     assert whole(disk, 5)
 
 
-def test_the_packs_of_a_shared_entry_that_is_too_large_travel_beside_it() -> None:
+def test_inline_packs_of_an_oversized_shared_entry_are_sent_as_files() -> None:
     entry = Log().shared(transaction(update(MAIN, 1)), push(2), packs=[inline(1)])
     plain, taken = split_inline_packs(log_pb2.Command.FromString(entry.data))
     needs = [(need.repository_id, need.digest) for need in pack_needs(plain)]
@@ -217,7 +217,7 @@ def keep(disk: Disk) -> list[tuple[Path, Path]]:
     return kept
 
 
-def test_a_start_writes_packs_again_without_trust_in_what_reads_well(disk: Disk) -> None:
+def test_start_rewrites_unsynced_packs_even_if_they_read_correctly(disk: Disk) -> None:
     """After a failed sync a lost page reads well until the power goes, and the next sync says
     nothing of it."""
     kept = keep(disk)
@@ -225,14 +225,14 @@ def test_a_start_writes_packs_again_without_trust_in_what_reads_well(disk: Disk)
     assert not any(path.samefile(second) for path, second in kept)
 
 
-def test_packs_that_are_known_to_be_synced_are_left_alone(disk: Disk) -> None:
+def test_start_does_not_rewrite_packs_that_are_known_to_be_synced(disk: Disk) -> None:
     sync_packs_now(disk.layout, disk.store)
     kept = keep(disk)
     assert restore_packs(disk.layout, disk.store, disk.journal) == {inline(3).digest}
     assert all(path.samefile(second) for path, second in kept)
 
 
-def test_a_state_that_went_back_takes_what_is_known_to_be_synced_with_it(disk: Disk) -> None:
+def test_synced_packs_marker_ahead_of_the_state_is_reset(disk: Disk) -> None:
     """What is applied a second time is written a second time, and not synced by that."""
     (disk.layout.state_dir / "synced-packs").write_text(f"{disk.store.applied_index + 100}")
     restore_packs(disk.layout, disk.store, disk.journal)
@@ -242,7 +242,7 @@ def test_a_state_that_went_back_takes_what_is_known_to_be_synced_with_it(disk: D
     assert whole(disk, 3)
 
 
-def test_a_torn_pack_of_an_entry_that_the_state_lost_is_made_whole(disk: Disk) -> None:
+def test_torn_pack_of_an_unapplied_entry_is_restored(disk: Disk) -> None:
     """It is not named yet, but a snapshot that comes in place of the entry would take it as it is:
     it is there."""
     tear(disk, 3)
@@ -250,7 +250,7 @@ def test_a_torn_pack_of_an_entry_that_the_state_lost_is_made_whole(disk: Disk) -
     assert whole(disk, 3)
 
 
-def test_a_torn_pack_that_was_replaced_since_is_made_whole(disk: Disk) -> None:
+def test_torn_pack_is_restored_even_if_it_was_replaced_since(disk: Disk) -> None:
     """It is about to go to the retired ones, from where the next push of the same pack links it."""
     disk.log.entries.pop()
     added = inline(9)
@@ -277,7 +277,7 @@ def test_a_torn_pack_that_was_replaced_since_is_made_whole(disk: Disk) -> None:
     assert whole(disk, 1)
 
 
-def test_bytes_that_apply_refused_replace_no_pack(disk: Disk) -> None:
+def test_rejected_inline_pack_does_not_overwrite_a_good_pack(disk: Disk) -> None:
     wrong = push(3)
     wrong.packs_added[0].CopyFrom(inline(2))
     wrong.packs_added[0].pack = b"something else" * 100
@@ -289,7 +289,7 @@ def test_bytes_that_apply_refused_replace_no_pack(disk: Disk) -> None:
     assert whole(disk, 2)
 
 
-def test_after_a_failed_sync_no_other_one_passes(disk: Disk) -> None:
+def test_after_a_failed_pack_sync_later_syncs_fail_too(disk: Disk) -> None:
     """The first has lost the pages, and a second would find nothing to write."""
     with (
         failpoints.enabled("layout.store.before_dir_fsync", "error"),
@@ -302,7 +302,7 @@ def test_after_a_failed_sync_no_other_one_passes(disk: Disk) -> None:
     assert not (disk.layout.state_dir / "synced-packs").exists()
 
 
-def test_no_space_for_the_record_of_what_is_synced_ends_nothing(
+def test_enospc_on_the_synced_packs_marker_is_not_fatal(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(path: Path, data: bytes) -> None:
@@ -316,7 +316,7 @@ def test_no_space_for_the_record_of_what_is_synced_ends_nothing(
     assert not any(path.samefile(second) for path, second in kept)
 
 
-def test_files_are_durable_before_the_log_goes_for_a_snapshot(disk: Disk) -> None:
+def test_packs_are_synced_before_a_snapshot_replaces_the_log(disk: Disk) -> None:
     nobody: Any = None
     observer: Any = type("Observer", (), {"pack_stored": lambda *_: None})()
     stores, layouts = {GROUP: disk.store}, {GROUP: disk.layout}
@@ -329,7 +329,7 @@ def test_files_are_durable_before_the_log_goes_for_a_snapshot(disk: Disk) -> Non
         assert failpoints.hit_count("layout.store.before_dir_fsync") == 1
 
 
-def test_a_change_is_counted_before_the_engine_hears_of_it(disk: Disk) -> None:
+def test_change_counter_advances_before_raft_is_notified_of_the_apply(disk: Disk) -> None:
     """And with it whoever waits for it, so that nobody finds the state as it was."""
     nobody: Any = None
     told = {"applied": lambda *_: None, "pack_stored": lambda *_: None}
@@ -346,7 +346,7 @@ def test_a_change_is_counted_before_the_engine_hears_of_it(disk: Disk) -> None:
     apply.stop()
 
 
-def test_a_journal_of_nothing_restores_nothing(tmp_path: Path) -> None:
+def test_empty_journal_restores_no_packs(tmp_path: Path) -> None:
     layout = GroupLayout(tmp_path, GROUP)
     layout.create()
     store = StateStore.open(layout)
@@ -355,7 +355,7 @@ def test_a_journal_of_nothing_restores_nothing(tmp_path: Path) -> None:
     store.close()
 
 
-def test_files_are_durable_before_the_state_says_how_far_the_journal_may_be_cut(
+def test_packs_are_synced_before_the_state_sync_that_allows_compaction(
     disk: Disk,
 ) -> None:
     with failpoints.enabled("layout.store.before_dir_fsync", "count"):
@@ -380,7 +380,7 @@ def test_the_same_pack_for_another_repository_is_linked_durably(disk: Disk) -> N
     assert pack.samefile(disk.paths(1)[0])
 
 
-def test_a_link_gets_its_name_only_once_its_bytes_are_durable(
+def test_hard_link_gets_its_final_name_only_after_fsync(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What stands under its final name is taken for whole after a restart."""
@@ -397,7 +397,7 @@ def test_a_link_gets_its_name_only_once_its_bytes_are_durable(
     assert list(disk.layout.quarantine.iterdir()) == []
 
 
-async def test_the_gate_lets_it_pass_and_a_replacement_waits_until_it_is_applied(
+async def test_inline_pack_is_appended_at_once_but_its_replacement_waits_for_apply(
     disk: Disk,
 ) -> None:
     held = DurablePacks()
@@ -421,7 +421,7 @@ async def test_the_gate_lets_it_pass_and_a_replacement_waits_until_it_is_applied
     await gate.close()
 
 
-def test_a_pack_is_needed_as_a_file_only_once_it_is_taken_out() -> None:
+def test_pack_file_is_required_only_after_the_pack_is_split_from_its_command() -> None:
     plain, taken = split_inline_packs(command(push(1)))
     assert pack_needs(command(push(1))) == []
     (need,) = pack_needs(plain)
@@ -469,7 +469,7 @@ class Ignored:
 
 
 @pytest.mark.parametrize(("bytes_max", "stays_inside"), [(1 << 20, True), (1000, False)])
-async def test_a_pack_leaves_a_command_that_must_not_hold_it(
+async def test_inline_pack_is_split_from_an_oversized_command(
     bytes_max: int, stays_inside: bool
 ) -> None:
     host: Any = Host()
@@ -488,7 +488,7 @@ async def test_a_pack_leaves_a_command_that_must_not_hold_it(
     assert stager.kept == ([] if stays_inside else [inline(1).pack + inline(1).index])
 
 
-async def test_a_pack_that_could_not_be_taken_out_was_certainly_not_applied() -> None:
+async def test_proposal_is_not_applied_if_its_inline_pack_cannot_be_written_to_a_file() -> None:
     host: Any = Host()
     stager = Stager(Unavailable("disk"))
     driver = proposal_driver(
@@ -498,7 +498,7 @@ async def test_a_pack_that_could_not_be_taken_out_was_certainly_not_applied() ->
     assert (answer.outcome, answer.reason, host.proposed) == (Outcome.NOT_APPLIED, "disk", [])
 
 
-def test_packs_of_refused_entries_are_not_expected_for_ever(
+def test_set_of_expected_inline_packs_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nobody tells of them; each refused commit of the API left its digest in memory."""

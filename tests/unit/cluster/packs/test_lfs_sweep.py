@@ -54,7 +54,9 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
     replica.close()
 
 
-def test_a_file_without_its_entry_waits_and_then_goes(replica: Replica) -> None:
+def test_unreferenced_file_is_deleted_after_quarantine_unless_a_snapshot_needs_it(
+    replica: Replica,
+) -> None:
     assert replica.keeps()
     replica.wait(2 * QUARANTINE_S)
     replica.wanted = frozenset({NAME})
@@ -63,7 +65,7 @@ def test_a_file_without_its_entry_waits_and_then_goes(replica: Replica) -> None:
     assert not replica.keeps()
 
 
-def test_an_entry_that_comes_during_the_sweep_keeps_its_file(replica: Replica) -> None:
+def test_file_is_kept_if_its_log_entry_arrives_during_the_sweep(replica: Replica) -> None:
     replica.wait(2 * QUARANTINE_S)
     replica.before_last_look = lambda: replica.write(COMMAND, replica.log.command(adding(FILE)))
     assert replica.keeps()
@@ -95,7 +97,9 @@ def test_a_file_stays_while_its_repository_can_be_undeleted(replica: Replica) ->
 
 
 @pytest.mark.parametrize("uploaded_again", [False, True])
-def test_a_purge_waits_only_for_a_later_upload(replica: Replica, uploaded_again: bool) -> None:
+def test_purge_deletes_a_file_at_once_unless_it_was_uploaded_again(
+    replica: Replica, uploaded_again: bool
+) -> None:
     replica.log.now_ms = int(1000 * (time.time() + (-10 if uploaded_again else 10)))
     replica.commit(
         adding(FILE),
@@ -105,7 +109,7 @@ def test_a_purge_waits_only_for_a_later_upload(replica: Replica, uploaded_again:
     assert replica.keeps() == uploaded_again
 
 
-def test_the_files_of_a_purges_later_entries_go_at_once_too(replica, monkeypatch):
+def test_multi_entry_purge_deletes_all_its_files_at_once(replica, monkeypatch):
     monkeypatch.setattr(purging, "_ROWS_MAX", 1)
     replica.upload(b"second")
     replica.log.now_ms = int(1000 * (time.time() + 10))
@@ -122,7 +126,7 @@ def test_the_files_of_a_purges_later_entries_go_at_once_too(replica, monkeypatch
     assert (replica.keeps(), replica.keeps(b"second")) == (False, False)
 
 
-async def test_a_low_disk_is_swept_again_when_a_long_purge_ends(replica, monkeypatch):
+async def test_sweep_runs_again_after_a_long_purge_if_disk_space_is_low(replica, monkeypatch):
     monkeypatch.setattr(purging, "_ROWS_MAX", 1)
     monkeypatch.setattr(sweep, "_PURGE_POLL_S", 0)
     first, later = (
@@ -173,7 +177,7 @@ def test_emptying_a_tombstone_starts_no_second_retention_and_spares_a_fork(repli
     assert (replica.keeps(), replica.keeps(b"later")) == (True, False)
 
 
-def test_a_base_keeps_a_file_whose_rows_are_gone(replica: Replica) -> None:
+def test_unreferenced_file_is_kept_while_a_base_backup_runs(replica: Replica) -> None:
     replica.wait(2 * QUARANTINE_S)
     replica.writes_base = lambda group: True
     assert replica.keeps()

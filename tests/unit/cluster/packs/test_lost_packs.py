@@ -176,7 +176,7 @@ def test_an_entry_that_needs_a_lost_pack_is_applied_and_the_pack_fetched_at_once
     assert node.stored(REPOSITORY)
 
 
-def test_until_it_is_back_a_lost_pack_is_not_vouched_for_and_its_readers_are_told(
+def test_lost_pack_counts_as_missing_and_fails_reads_until_it_is_fetched(
     node: Node,
 ) -> None:
     node.others.reachable = False
@@ -239,7 +239,7 @@ async def test_the_disk_is_not_searched_again_and_again_while_nothing_is_missing
     await asyncio.gather(running, return_exceptions=True)
 
 
-def test_where_nobody_fetches_lost_packs_their_entry_is_not_applied(node: Node) -> None:
+def test_entry_that_needs_a_lost_pack_is_fatal_if_repair_is_off(node: Node) -> None:
     node.stop()
     node.start(repairs=False)
     lose(node.layout.pack_paths(REPOSITORY, LOST.digest))
@@ -249,7 +249,9 @@ def test_where_nobody_fetches_lost_packs_their_entry_is_not_applied(node: Node) 
     assert node.store.applied_index == applied
 
 
-def test_a_deleted_repository_lacks_nothing_and_stays_where_it_is(node: Node) -> None:
+def test_scan_finds_no_missing_pack_in_a_deleted_repository_and_leaves_it_retired(
+    node: Node,
+) -> None:
     """Its folder came back within a minute, and the sweep never found it."""
     node.commit(DELETE)
     node.scan()
@@ -259,7 +261,9 @@ def test_a_deleted_repository_lacks_nothing_and_stays_where_it_is(node: Node) ->
 
 
 @pytest.mark.parametrize("whole", [False, True], ids=["pack", "folder"])
-def test_what_a_deleted_repository_lost_comes_back_to_it_there(node: Node, *, whole: bool) -> None:
+def test_lost_pack_of_a_deleted_repository_is_restored_to_its_retired_folder(
+    node: Node, *, whole: bool
+) -> None:
     """It can be undeleted, and this may be one of the last copies."""
     node.commit(DELETE)
     folder = node.layout.retired / f"{REPOSITORY}.git"

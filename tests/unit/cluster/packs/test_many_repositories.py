@@ -134,7 +134,7 @@ def restore_at_a_start(replica):
     restore_packs(replica.layout, replica.store, replica.journal)
 
 
-def test_no_such_work_grows_with_the_number_of_forks(costs, template):
+def test_cost_of_start_sweep_and_fork_does_not_grow_with_the_number_of_forks(costs, template):
     def cost(work, replica):
         costs.clear()
         work(replica)
@@ -156,7 +156,7 @@ def test_the_search_for_a_copy_of_a_pack_ends_at_the_first_fork(costs, template)
     assert 0 < costs.total() < 10
 
 
-def test_the_directory_gives_and_frees_a_path_in_the_same_steps_among_many(costs):
+def test_cost_of_reserving_and_releasing_a_path_does_not_grow_with_the_path_count(costs):
     steps = []
     with Machine(0) as directory:
         for number in range(50):
@@ -170,7 +170,9 @@ def test_the_directory_gives_and_frees_a_path_in_the_same_steps_among_many(costs
 
 
 @pytest.mark.parametrize("digest", [None, SHARED.digest], ids=["all", "one digest"])
-def test_pages_miss_no_pack_while_repositories_come_and_go(template, costs, monkeypatch, digest):
+def test_paged_listing_misses_no_pack_while_repositories_are_created_and_deleted(
+    template, costs, monkeypatch, digest
+):
     monkeypatch.setattr(pack_table, "_PAGE_PACKS", 2)
     replica = template(12)
     reader = StateReader(replica.layout)
@@ -228,7 +230,7 @@ async def test_repair_counts_the_packs_only_after_a_change(template, monkeypatch
     assert counts == [2, 3]
 
 
-def test_a_sweep_in_pages_takes_all_expired_forks_and_leaves_the_others(template, monkeypatch):
+def test_paged_sweep_removes_all_expired_forks_and_no_others(template, monkeypatch):
     monkeypatch.setattr(sweep, "_PAGE_ITEMS", 2)
     replica = template(7)
     *expired, recent, living = replica.forks
@@ -242,7 +244,9 @@ def test_a_sweep_in_pages_takes_all_expired_forks_and_leaves_the_others(template
     assert replica.held.has(GROUP, SHARED.digest)
 
 
-def test_a_sweep_that_lists_no_tombstones_still_removes_each_on_time(template, monkeypatch):
+def test_sweep_removes_each_deleted_repository_on_time_without_listing_the_folder(
+    template, monkeypatch
+):
     monkeypatch.setattr(tombstone_watch, "_FEW", 0)
     replica = template(4)
     early, late, purged, kept_longer = replica.forks
@@ -268,7 +272,7 @@ def test_a_sweep_that_lists_no_tombstones_still_removes_each_on_time(template, m
     assert replica.layout.retired not in listed
 
 
-def test_an_entry_that_comes_between_two_pages_of_a_sweep_saves_its_pack(template, monkeypatch):
+def test_pack_is_kept_if_its_log_entry_arrives_between_two_pages_of_a_sweep(template, monkeypatch):
     monkeypatch.setattr(sweep, "_PAGE_ITEMS", 1)
     replica = template(0)
     staged = sorted(map(pack, (2, 3, 4)), key=lambda one: one.digest)
@@ -308,7 +312,7 @@ def test_a_start_costs_the_same_among_many_repositories(template, costs, monkeyp
     assert seen[1] == pytest.approx(seen[0], rel=0.1)
 
 
-def test_after_a_start_the_gate_passes_only_packs_that_are_on_the_disk(template):
+def test_after_a_restart_incomplete_damaged_and_absent_packs_count_as_missing(template):
     replica = template(0)
     _, half, damaged, _ = packs = [SHARED, pack(2), pack(3), pack(4)]
     for one in (half, damaged):
@@ -322,7 +326,9 @@ def test_after_a_start_the_gate_passes_only_packs_that_are_on_the_disk(template)
     assert [need.digest for need in needs] == [one.digest for one in packs[1:]]
 
 
-async def test_what_a_crash_left_is_retired_in_the_background(template, monkeypatch):
+async def test_repository_folders_left_by_a_crash_are_retired_in_the_background(
+    template, monkeypatch
+):
     monkeypatch.setattr(apply, "_TIDY_PAGE", 2)
     replica = template(7)
     living, *deleted, pruned = repository_ids(replica.layout)
@@ -341,7 +347,7 @@ async def test_what_a_crash_left_is_retired_in_the_background(template, monkeypa
 
 
 @pytest.mark.parametrize("is_urgent", [False, True])
-async def test_only_a_routine_search_for_lost_packs_rests(template, monkeypatch, is_urgent):
+async def test_only_a_routine_scan_for_lost_packs_is_throttled(template, monkeypatch, is_urgent):
     rests = []
 
     async def rest(seconds):

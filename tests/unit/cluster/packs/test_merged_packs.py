@@ -25,7 +25,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
         ((9, 9, True), {"index": 9, "writes_base": True}, 0),
     ],
 )
-async def test_the_slowest_of_edge_follower_and_backup_decides(
+async def test_merged_packs_are_freed_only_up_to_the_slowest_reader_follower_or_backup(
     tmp_path, monkeypatch, follower, archived, expected
 ):
     monkeypatch.setattr(merged_packs, "_POLL_INTERVAL_S", 0.001)
@@ -51,7 +51,7 @@ async def test_the_slowest_of_edge_follower_and_backup_decides(
 
 
 @pytest.mark.parametrize(("seen_by_writer", "size"), [(1020, 100), (990, 1)])
-async def test_a_writer_gets_space_although_the_core_has_measured_another_moment(
+async def test_writer_gets_space_although_the_cached_free_space_is_stale(
     tmp_path, monkeypatch, seen_by_writer, size
 ):
     monkeypatch.setattr(merged_packs, "_POLL_INTERVAL_S", 0.001)
@@ -134,7 +134,7 @@ def test_merged_packs_lose_their_retention_only_when_space_is_low(
     assert bool(node.rounds) == are_freed
 
 
-def test_rounds_that_no_write_waits_for_take_a_fiftieth_of_the_time(node):
+def test_background_sweeps_use_a_fiftieth_of_the_time(node):
     node.disk.f_bavail = 0
     node.round_s = 1.0
     node.run_beside(asyncio.sleep(90))
@@ -151,7 +151,7 @@ def test_rounds_that_no_write_waits_for_take_a_fiftieth_of_the_time(node):
         pytest.param([(2, True)] * 999, 0, 18, id="never longer than the limit"),
     ],
 )
-def test_a_writer_waits_only_while_space_may_come(node, answers, freed_bytes, waited_s):
+def test_writer_waits_only_while_space_can_still_be_freed(node, answers, freed_bytes, waited_s):
     node.answers = iter(answers)
     node.freed_bytes = freed_bytes
     assert node.run_beside(node.merged.reclaim_space(9000)) == pytest.approx(waited_s, abs=0.4)

@@ -157,7 +157,7 @@ async def test_after_the_caller_left_only_a_bug_logs_a_traceback(
     assert caplog.text.count(f"{error.__name__}: the pack went") == tracebacks
 
 
-async def test_entry_passes_once_its_pack_was_checked(setup: Setup) -> None:
+async def test_replacement_entry_is_accepted_once_its_pack_is_verified(setup: Setup) -> None:
     arrived = asyncio.Event()
     gate = gate_of(setup, arrived)
     data = setup.command(setup.merged()).SerializeToString()
@@ -212,7 +212,7 @@ async def test_replacement_behind_a_waiting_entry_is_checked_once(setup: Setup) 
     await setup.checks.close()
 
 
-async def test_wrong_replacement_never_passes_the_gate(setup: Setup) -> None:
+async def test_replacement_that_lacks_objects_is_never_accepted(setup: Setup) -> None:
     gate = gate_of(setup, asyncio.Event())
     command = setup.command(setup.merged(setup.digests[:2]))  # claims to replace all three
     data = command.SerializeToString()
@@ -225,7 +225,9 @@ async def test_wrong_replacement_never_passes_the_gate(setup: Setup) -> None:
     await setup.checks.close()
 
 
-async def test_packs_that_go_while_they_are_compared_refuse_nothing(setup: Setup) -> None:
+async def test_check_is_unavailable_not_rejected_if_old_packs_vanish_meanwhile(
+    setup: Setup,
+) -> None:
     """Another replacement overtook this one, and the sweep removed its packs. `repo prune` failed
     with "a replica refuses the new pack"."""
     command = setup.command(setup.merged())
@@ -240,7 +242,7 @@ async def test_packs_that_go_while_they_are_compared_refuse_nothing(setup: Setup
     await setup.checks.close()
 
 
-async def test_a_node_whose_own_pack_is_damaged_refuses_nothing(setup: Setup) -> None:
+async def test_check_is_unavailable_not_rejected_if_a_local_pack_is_damaged(setup: Setup) -> None:
     """It can't judge now, and `repo optimize` failed although the others could."""
     result = setup.merged()
     command = setup.command(result)
@@ -255,7 +257,7 @@ async def test_a_node_whose_own_pack_is_damaged_refuses_nothing(setup: Setup) ->
     await setup.checks.close()
 
 
-async def test_a_node_that_does_not_find_the_new_pack_refuses_nothing(setup: Setup) -> None:
+async def test_check_is_unavailable_not_rejected_if_the_new_pack_is_missing(setup: Setup) -> None:
     result = setup.merged()
     setup.layout.quarantine_paths(result.digest)[0].unlink()
     with pytest.raises(Unavailable, match="is not on this node"):
@@ -263,7 +265,7 @@ async def test_a_node_that_does_not_find_the_new_pack_refuses_nothing(setup: Set
     await setup.checks.close()
 
 
-async def test_packs_of_a_deleted_repository_are_compared(setup: Setup) -> None:
+async def test_replacement_in_a_deleted_repository_can_be_checked(setup: Setup) -> None:
     """A node that had applied the deletion, and had not seen the replacement before, did not let it
     into its log until the retention of deleted repositories was over. `repo optimize` was refused
     where a node had not applied an undeletion yet."""
@@ -274,7 +276,7 @@ async def test_packs_of_a_deleted_repository_are_compared(setup: Setup) -> None:
     await setup.checks.close()
 
 
-async def test_pack_that_is_not_held_is_fetched_first(setup: Setup) -> None:
+async def test_missing_replacement_pack_is_fetched_before_its_check(setup: Setup) -> None:
     gate = gate_of(setup, asyncio.Event())
     result = setup.merged()
     setup.held.discard(GROUP, result.digest)
@@ -284,7 +286,7 @@ async def test_pack_that_is_not_held_is_fetched_first(setup: Setup) -> None:
     await setup.checks.close()
 
 
-async def test_those_who_ask_at_once_share_one_check(setup: Setup) -> None:
+async def test_concurrent_callers_share_one_check(setup: Setup) -> None:
     body = setup.command(setup.merged()).replace_packs
     await asyncio.gather(*(setup.checks.check(GROUP, body) for _ in range(5)))
     await setup.checks.check(GROUP, body)
@@ -292,7 +294,7 @@ async def test_those_who_ask_at_once_share_one_check(setup: Setup) -> None:
     await setup.checks.close()
 
 
-async def test_pack_that_went_long_ago_does_not_stop_the_log(setup: Setup) -> None:
+async def test_replacement_of_an_unknown_pack_does_not_block_the_log(setup: Setup) -> None:
     """What this node does not hold is not in the set, and apply will refuse the entry."""
     command = setup.command(setup.merged(), [*setup.digests, b"x" * 32])
     await setup.checks.check(GROUP, command.replace_packs)
@@ -390,7 +392,7 @@ class Refs:
         self.store.apply_batch(self._log.entries[-1:], DiskActions(self._setup.layout))
 
 
-async def test_a_refused_prune_passes_the_gate_as_soon_as_a_push_overtakes_it(
+async def test_refused_prune_enters_the_log_once_a_push_makes_it_stale(
     setup: Setup, monkeypatch
 ) -> None:
     """The leader lets an overtaken prune into the log, and a follower may check it before it has
@@ -414,7 +416,7 @@ async def test_a_refused_prune_passes_the_gate_as_soon_as_a_push_overtakes_it(
         refs.store.close()
 
 
-async def test_a_prune_is_checked_once_and_then_only_what_came_since(setup: Setup) -> None:
+async def test_prune_is_checked_fully_once_and_then_incrementally(setup: Setup) -> None:
     refs = Refs(setup)
     checks, outcomes = setup.checks, setup.observed.outcomes
     try:
@@ -446,7 +448,7 @@ async def test_a_prune_is_checked_once_and_then_only_what_came_since(setup: Setu
         await checks.close()
 
 
-async def test_a_prune_that_adds_no_pack_is_checked_with_one_that_it_removes(
+async def test_prune_that_adds_no_pack_is_checked_under_the_digest_of_a_removed_pack(
     setup: Setup,
 ) -> None:
     refs = Refs(setup)
@@ -467,7 +469,9 @@ async def test_a_prune_that_adds_no_pack_is_checked_with_one_that_it_removes(
         await setup.checks.close()
 
 
-async def test_a_prune_passes_where_a_pack_that_it_removes_is_damaged(setup: Setup) -> None:
+async def test_logged_prune_is_accepted_although_a_pack_that_it_removes_is_damaged(
+    setup: Setup,
+) -> None:
     """A scrub found it, and no copy came. The others checked the prune: the log goes on here."""
     refs, checks, store = Refs(setup), setup.checks, setup.packs
     try:
@@ -507,7 +511,7 @@ async def test_a_prune_passes_where_a_pack_that_it_removes_is_damaged(setup: Set
 
 
 @pytest.mark.parametrize("prune_at", [None, 1])
-async def test_nobody_vouches_for_a_replacement_of_a_pack_that_it_lacks(
+async def test_node_does_not_approve_the_replacement_of_a_pack_that_it_lacks(
     setup: Setup, prune_at: int | None
 ) -> None:
     """Not the node that built it either: a merge of a damaged pack may have lost objects."""
@@ -577,7 +581,9 @@ class Cold:
 
 
 @pytest.mark.parametrize("prune_at", [None, 1])
-async def test_the_gate_waits_for_no_store(setup: Setup, prune_at: int | None) -> None:
+async def test_replacement_of_evicted_packs_enters_the_log_without_waiting_for_the_tier(
+    setup: Setup, prune_at: int | None
+) -> None:
     setup.cold = cold = Cold()
     cold.problem = "the store is down"
     arrived = asyncio.Event()
@@ -589,7 +595,9 @@ async def test_the_gate_waits_for_no_store(setup: Setup, prune_at: int | None) -
     await setup.checks.close()
 
 
-async def test_only_a_check_with_loaded_packs_counts_for_the_majority(setup: Setup) -> None:
+async def test_approval_of_a_replacement_needs_a_voter_that_has_loaded_the_evicted_packs(
+    setup: Setup,
+) -> None:
     checks, wrong = setup.checks, setup.command(setup.merged(setup.digests[:2])).replace_packs
     setup.cold = cold = Cold()
     await checks.check(GROUP, wrong, at_gate=True)

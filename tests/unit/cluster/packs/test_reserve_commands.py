@@ -39,12 +39,12 @@ def kinds(message):
         ),
     ],
 )
-def test_only_the_restricting_form_of_a_command_is_accepted(accepted, refused):
+def test_command_may_use_the_disk_reserve_only_in_its_restricting_form(accepted, refused):
     assert may_use_reserve(log_pb2.Command(**accepted))
     assert not may_use_reserve(log_pb2.Command(**refused))
 
 
-def test_nothing_that_adds_objects_refs_or_credentials_is_accepted():
+def test_commands_that_add_objects_refs_or_credentials_may_not_use_the_disk_reserve():
     commands = {kind: {kind: {}} for kind in kinds(log_pb2.Command)}
     commands |= {kind: access(**{kind: {}}) for kind in kinds(access_pb2.ChangeAccess)}
     accepted = {kind for kind, one in commands.items() if may_use_reserve(log_pb2.Command(**one))}

@@ -244,7 +244,7 @@ def flip(path: Path) -> bytes:
     return bytes(data)
 
 
-def test_an_answer_is_the_callers_own(node: Node) -> None:
+def test_changing_a_returned_report_does_not_affect_the_next_report(node: Node) -> None:
     """What one caller added to it came back to the next one, as if the node had said it twice."""
 
     async def ask_twice() -> core_pb2.CoreNodeVerification:
@@ -255,7 +255,7 @@ def test_an_answer_is_the_callers_own(node: Node) -> None:
     assert not asyncio.run(ask_twice()).faults
 
 
-def test_packs_that_are_right_are_read_to_the_end_and_left_alone(node: Node) -> None:
+def test_intact_packs_are_read_fully_and_left_unchanged(node: Node) -> None:
     report = asyncio.run(one_pass(node.scrubber))
     everything = 2 * sum(map(len, CONTENTS))
     assert (report.packs_checked, report.bytes_checked) == (2, everything)
@@ -362,7 +362,7 @@ def test_a_pack_that_stat_cannot_read_is_reported_and_the_pass_continues(node: N
     assert report.packs_checked == len(CONTENTS)
 
 
-def test_damage_that_nobody_can_heal_stays_and_is_taken_up_after_a_restart(node: Node) -> None:
+def test_unhealable_pack_stays_in_place_and_is_retried_after_a_restart(node: Node) -> None:
     """Most of it may be readable. The next start does not wait a week for the next pass."""
     digest = node.digests[0]
     damaged = flip(node.paths(digest)[0])
@@ -379,7 +379,9 @@ def test_damage_that_nobody_can_heal_stays_and_is_taken_up_after_a_restart(node:
     assert node.paths(digest)[0].read_bytes() == CONTENTS[0]
 
 
-async def test_a_suspect_is_healed_once_a_good_copy_can_be_reached(node: Node, monkeypatch) -> None:
+async def test_pack_reported_as_unreadable_is_healed_once_a_good_copy_is_reachable(
+    node: Node, monkeypatch
+) -> None:
     monkeypatch.setattr(scrub, "_SUSPECTS_INTERVAL_S", 0.01)
     monkeypatch.setattr(scrub, "_SUSPECT_AGAIN_S_MAX", 0.01)
     digest = node.digests[0]
@@ -397,7 +399,7 @@ async def test_a_suspect_is_healed_once_a_good_copy_can_be_reached(node: Node, m
     assert node.paths(digest)[0].read_bytes() == CONTENTS[0]
 
 
-async def test_what_a_reader_found_damaged_is_healed_without_a_pass(node: Node) -> None:
+async def test_pack_that_a_reader_found_damaged_is_healed_without_a_full_scrub(node: Node) -> None:
     """Whoever needed it failed on this node until the next pass, a week later."""
     good, damaged = node.digests
     for digest, content in zip(node.digests, CONTENTS, strict=True):
@@ -420,7 +422,7 @@ async def test_what_a_reader_found_damaged_is_healed_without_a_pass(node: Node) 
     assert good not in take_unreadable(node.layout)
 
 
-def test_a_start_after_a_good_pass_does_not_begin_another(node: Node) -> None:
+def test_restart_after_a_clean_scrub_starts_no_new_scrub(node: Node) -> None:
     asyncio.run(one_pass(node.scrubber))
 
     async def started() -> bool:
@@ -449,7 +451,7 @@ def test_packs_that_are_missing_are_counted_until_they_are_back(node: Node) -> N
     assert node.paths(digest)[0].read_bytes() == CONTENTS[0]
 
 
-def test_a_pass_finds_a_missing_pack_too(node: Node) -> None:
+def test_scrub_finds_and_heals_a_missing_pack(node: Node) -> None:
     digest = node.digests[0]
     node.paths(digest)[0].unlink()
     node.others.copies[digest] = (CONTENTS[0], index_of(CONTENTS[0]))
@@ -457,7 +459,7 @@ def test_a_pass_finds_a_missing_pack_too(node: Node) -> None:
     assert [(f.kind, f.healed) for f in report.faults] == [("missing", True)]
 
 
-def test_packs_of_a_deleted_repository_are_verified_where_it_is_kept(node: Node) -> None:
+def test_packs_of_a_deleted_repository_are_scrubbed_and_healed(node: Node) -> None:
     """It can be undeleted until its retention ends."""
     log = Log()
     log.command(transaction(update("refs/heads/main", 1)), request=1)
@@ -475,7 +477,7 @@ def test_packs_of_a_deleted_repository_are_verified_where_it_is_kept(node: Node)
     assert kept[0].read_bytes() == CONTENTS[0]
 
 
-def test_forks_that_share_damage_share_the_good_copy(node: Node, monkeypatch) -> None:
+def test_one_fetch_heals_all_forks_that_share_a_damaged_pack(node: Node, monkeypatch) -> None:
     """With more forks than a file has links."""
     limit_links(monkeypatch, 4)
     digest, forks = node.digests[0], [f"fork{number}" for number in range(3)]
@@ -515,7 +517,7 @@ async def stuck_at_second_pack(node, monkeypatch):
 
 
 @pytest.mark.parametrize(("asked", "checked"), [(False, 1), (True, 2)])
-async def test_a_pass_resumes_after_a_restart_but_a_requested_one_checks_all(
+async def test_scrub_resumes_after_a_restart_but_a_requested_scrub_checks_all_packs(
     tmp_path, monkeypatch, asked, checked
 ):
     node = Node(tmp_path)
@@ -537,7 +539,9 @@ async def test_a_pass_resumes_after_a_restart_but_a_requested_one_checks_all(
 
 
 @pytest.mark.parametrize("failing_read", [1, 2], ids=["counting", "checking"])
-async def test_a_pass_that_could_not_list_the_packs_does_not_count(node, monkeypatch, failing_read):
+async def test_scrub_that_could_not_list_the_packs_does_not_count_as_completed(
+    node, monkeypatch, failing_read
+):
     scrubber, reads = node.scrubber, itertools.count(1)
     locations = scrubber._locations
 
@@ -577,7 +581,7 @@ async def test_one_search_finds_the_good_copy_for_all_damaged_ones(node: Node, m
     assert [call.kwargs["digest"] for call in pages.call_args_list].count(node.digests[0]) == 1
 
 
-async def test_a_copy_that_goes_bad_after_the_search_heals_no_other(node: Node) -> None:
+async def test_copy_that_is_damaged_after_the_search_is_not_used_for_healing(node: Node) -> None:
     first, second = (node.add_twin(name, b"rotten") for name in ("a", "b"))
     good = node.paths(node.digests[0])[0]
 
@@ -609,7 +613,9 @@ async def test_an_lfs_file_is_fetched_again_only_if_it_is_damaged(node: Node, is
 
 
 @pytest.mark.parametrize("cause", ["deleted", "evicted"])
-async def test_a_pack_that_goes_during_its_check_is_no_fault(node: Node, monkeypatch, cause):
+async def test_pack_removed_during_its_check_is_not_reported_as_a_fault(
+    node: Node, monkeypatch, cause
+):
     digest, read_ahead = node.digests[0], node.scrubber._read_ahead
 
     def after_the_removal(*arguments):
@@ -628,7 +634,7 @@ async def test_a_pack_that_goes_during_its_check_is_no_fault(node: Node, monkeyp
 
 
 @pytest.mark.parametrize("is_stored", [True, False])
-async def test_a_damaged_pack_that_no_node_has_comes_from_the_store(node: Node, is_stored) -> None:
+async def test_damaged_pack_that_no_node_has_is_healed_from_the_tier(node: Node, is_stored) -> None:
     digest = node.digests[0]
     damaged = flip(node.paths(digest)[0])
     if is_stored:
@@ -654,7 +660,7 @@ async def test_a_report_has_a_bounded_number_of_faults(node: Node, monkeypatch) 
 
 
 @pytest.mark.parametrize("fate", ["healed", "missing", "still damaged"])
-async def test_a_pack_that_killed_a_reader_is_mapped_again_unless_it_is_damaged(node: Node, fate):
+async def test_no_mmap_marker_is_removed_unless_the_pack_is_still_damaged(node: Node, fate):
     digest = node.digests[0]
     node.damage_what_others_have()
     if fate == "missing":
@@ -668,7 +674,7 @@ async def test_a_pack_that_killed_a_reader_is_mapped_again_unless_it_is_damaged(
     assert marker.exists() == (fate == "still damaged")
 
 
-async def test_a_missing_pack_is_left_to_the_repair(node: Node) -> None:
+async def test_scrub_reports_a_missing_pack_that_it_cannot_heal(node: Node) -> None:
     node.paths(node.digests[0])[0].unlink()
     report = await one_pass(node.scrubber)
     assert [(f.kind, f.healed, f.problem) for f in report.faults] == [("missing", False, "")]
@@ -693,7 +699,9 @@ async def test_a_repository_may_be_deleted_while_its_pack_is_healed(node: Node) 
     assert [(f.healed, f.problem) for f in report.faults] == [(True, "")]
 
 
-async def test_a_damaged_pack_stays_in_place_if_a_full_disk_cannot_keep_it(node, monkeypatch):
+async def test_damaged_pack_is_not_replaced_if_a_full_disk_prevents_setting_it_aside(
+    node, monkeypatch
+):
     damaged, link = node.damage_what_others_have(), os.link
 
     def link_without_space(source, target):

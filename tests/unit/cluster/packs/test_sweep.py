@@ -105,7 +105,7 @@ def push(replica: Replica, number: int, *, old: int = 0) -> bytes:
     return digest
 
 
-def test_a_staged_pack_whose_transaction_never_came_goes_after_its_retention(
+def test_staged_pack_without_a_transaction_is_deleted_after_its_retention(
     replica: Replica,
 ) -> None:
     digest = replica.stage(1)
@@ -139,7 +139,7 @@ def test_a_new_file_stays_if_the_clock_is_set_back_during_a_sweep(replica, monke
     assert path.exists()
 
 
-def test_a_jump_does_not_make_a_running_copy_look_abandoned(replica, tmp_path, monkeypatch):
+def test_clock_jump_does_not_delete_a_copy_in_progress(replica, tmp_path, monkeypatch):
     replica.layout.copies.mkdir(exist_ok=True)
     (copy := replica.layout.copies / "new.tmp").touch()
     replica.pause = pause_of(tmp_path, 0)
@@ -152,7 +152,9 @@ def test_a_jump_does_not_make_a_running_copy_look_abandoned(replica, tmp_path, m
     assert not copy.exists()
 
 
-def test_a_pause_keeps_all_but_what_was_purged(replica: Replica, tmp_path: Path) -> None:
+def test_deletion_pause_keeps_all_files_except_purged_ones(
+    replica: Replica, tmp_path: Path
+) -> None:
     push(replica, 1)
     staged = replica.stage(2)
     replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
@@ -166,21 +168,21 @@ def test_a_pause_keeps_all_but_what_was_purged(replica: Replica, tmp_path: Path)
     assert replica.staged(staged)
 
 
-def test_a_pause_that_is_over_keeps_nothing(replica: Replica, tmp_path: Path) -> None:
+def test_sweep_deletes_again_after_a_deletion_pause_ends(replica: Replica, tmp_path: Path) -> None:
     replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
     replica.pause = pause_of(tmp_path, log_time_ms=0)
     assert replica.sweep() == 2
 
 
-def test_a_sweep_does_not_make_a_waiting_file_younger(replica: Replica) -> None:
+def test_sweep_does_not_refresh_the_mtime_of_a_kept_file(replica: Replica) -> None:
     path, _ = replica.layout.quarantine_paths(replica.stage(1))
     os.utime(path, (1, 1))
     assert replica.sweep() == 0
     assert path.stat().st_mtime == 1
 
 
-def test_a_file_from_the_future_starts_to_age(replica: Replica) -> None:
+def test_file_with_a_future_mtime_still_expires(replica: Replica) -> None:
     for path in replica.layout.quarantine_paths(replica.stage(1)):
         os.utime(path, (2**32, 2**32))
     assert replica.sweep() == 0
@@ -188,14 +190,14 @@ def test_a_file_from_the_future_starts_to_age(replica: Replica) -> None:
     assert replica.sweep() == 2
 
 
-def test_half_a_pack_goes_too(replica: Replica) -> None:
+def test_staged_pack_without_its_index_is_deleted(replica: Replica) -> None:
     digest = replica.stage(1)
     replica.layout.quarantine_paths(digest)[1].unlink()
     replica.wait(2 * QUARANTINE_S)
     assert replica.sweep() == 1
 
 
-def test_files_that_quorepo_did_not_name_stay(replica: Replica) -> None:
+def test_files_with_unknown_names_are_kept(replica: Replica) -> None:
     layout = replica.layout
     layout.damaged.mkdir(exist_ok=True)
     names = "notes.pack", "abcd.pack", f"{pack(1).digest.hex()}.txt"
@@ -220,14 +222,14 @@ def test_removals_are_synced_also_on_a_disk_without_a_folder_for_replaced_packs(
     synced.assert_any_call(replica.layout.quarantine)
 
 
-def test_nothing_goes_while_it_is_switched_off(replica: Replica) -> None:
+def test_disabled_sweep_deletes_nothing(replica: Replica) -> None:
     digest = replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
     assert replica.sweep(on=False) == 0
     assert replica.staged(digest)
 
 
-def test_what_an_entry_of_the_journal_names_stays(replica: Replica) -> None:
+def test_pack_referenced_by_a_journal_entry_is_kept(replica: Replica) -> None:
     digest = replica.stage(1)
     replica.append(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
     replica.wait(2 * QUARANTINE_S)
@@ -236,7 +238,7 @@ def test_what_an_entry_of_the_journal_names_stays(replica: Replica) -> None:
     assert replica.stored(digest)
 
 
-def test_a_refused_push_is_kept_as_long_as_its_entry_is_in_the_journal(replica: Replica) -> None:
+def test_pack_of_a_refused_push_is_kept_while_its_entry_is_in_the_journal(replica: Replica) -> None:
     push(replica, 1)
     refused = replica.stage(2)
     replica.commit(transaction(update("refs/heads/main", 2, old=9), packs=[pack(2)]))
@@ -247,7 +249,7 @@ def test_a_refused_push_is_kept_as_long_as_its_entry_is_in_the_journal(replica: 
     assert not replica.staged(refused)
 
 
-def test_what_a_snapshot_waits_for_stays(replica: Replica) -> None:
+def test_pack_needed_by_a_snapshot_is_kept(replica: Replica) -> None:
     digest = replica.stage(1)
     replica.wanted = frozenset({digest})
     replica.wait(2 * QUARANTINE_S)
@@ -255,7 +257,7 @@ def test_what_a_snapshot_waits_for_stays(replica: Replica) -> None:
     assert replica.staged(digest)
 
 
-def test_an_entry_that_comes_before_the_last_look_saves_its_pack(replica: Replica) -> None:
+def test_pack_is_kept_if_its_entry_arrives_before_the_final_check(replica: Replica) -> None:
     digest = replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
     body = transaction(update("refs/heads/main", 1), packs=[pack(1)])
@@ -270,14 +272,16 @@ def test_an_entry_that_comes_before_the_last_look_saves_its_pack(replica: Replic
     assert replica.held.has(GROUP, digest)
 
 
-def test_other_entries_at_the_last_look_do_not_stop_the_sweep(replica: Replica) -> None:
+def test_unrelated_entries_at_the_final_check_do_not_stop_the_sweep(replica: Replica) -> None:
     replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
     replica.before_last_look = lambda: replica.append(transaction(update("refs/heads/main", 1)))
     assert replica.sweep() == 2
 
 
-def test_a_pack_that_an_entry_brings_along_at_the_last_look_is_still_held(replica: Replica) -> None:
+def test_inline_pack_that_arrives_at_the_final_check_still_counts_as_present(
+    replica: Replica,
+) -> None:
     """An old copy of it was about to go, with the knowledge that it is here."""
     body = pack(1)
     body.pack, body.index = b"pack 1", b"index 1"
@@ -298,7 +302,7 @@ def test_a_pack_that_an_entry_brings_along_at_the_last_look_is_still_held(replic
     assert replica.held.has(GROUP, digest)
 
 
-def test_a_pack_that_is_staged_again_meanwhile_is_another_file_and_stays(
+def test_pack_that_is_staged_again_during_the_sweep_is_kept(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digest = replica.stage(1)
@@ -315,7 +319,7 @@ def test_a_pack_that_is_staged_again_meanwhile_is_another_file_and_stays(
     assert replica.held.has(GROUP, digest)
 
 
-def test_packs_in_force_never_go(replica: Replica) -> None:
+def test_live_packs_are_never_deleted(replica: Replica) -> None:
     first, second = push(replica, 1), push(replica, 2, old=1)
     replica.wait(10 * RETIRED_S)
     replica.cut()
@@ -324,7 +328,7 @@ def test_packs_in_force_never_go(replica: Replica) -> None:
     assert replica.stored(second)
 
 
-def test_a_second_copy_in_quarantine_goes_and_the_stored_one_stays(replica: Replica) -> None:
+def test_duplicate_in_quarantine_is_deleted_and_the_live_pack_is_kept(replica: Replica) -> None:
     digest = push(replica, 1)
     replica.stage(1)
     replica.cut()
@@ -352,7 +356,7 @@ def test_the_last_copy_of_a_pack_that_a_repository_has_lost_stays(replica: Repli
     assert replica.staged(digest) or replica.kept_aside(digest)
 
 
-def test_a_replaced_pack_goes_after_retention_and_once_its_entry_is_cut(replica: Replica) -> None:
+def test_replaced_pack_is_deleted_after_retention_and_log_compaction(replica: Replica) -> None:
     first, second = push(replica, 1), push(replica, 2, old=1)
     replica.stage(3)
     replica.commit(replacement([1, 2], [3]))
@@ -370,7 +374,9 @@ def test_a_replaced_pack_goes_after_retention_and_once_its_entry_is_cut(replica:
     assert replica.stored(pack(3).digest)
 
 
-def test_a_replaced_pack_goes_with_the_old_log_unless_that_is_pinned(replica: Replica) -> None:
+def test_sweep_compacts_the_log_to_delete_a_replaced_pack_unless_the_log_is_pinned(
+    replica: Replica,
+) -> None:
     push(replica, 1)
     push(replica, 2, old=1)
     replica.stage(3)
@@ -387,7 +393,7 @@ def test_a_replaced_pack_goes_with_the_old_log_unless_that_is_pinned(replica: Re
     assert (replica.sweep(), replica.replica_log.first_index) == (4, recent)
 
 
-def test_an_old_log_stays_if_it_keeps_no_file(replica: Replica) -> None:
+def test_sweep_does_not_compact_the_log_if_that_frees_no_file(replica: Replica) -> None:
     push(replica, 1)
     replica.wait(2 * RETIRED_S)
     push(replica, 2, old=1)
@@ -410,7 +416,7 @@ def test_a_replaced_pack_that_another_repository_has_stays_there(replica: Replic
     assert replica.held.has(GROUP, pack(1).digest)
 
 
-def test_a_deleted_repository_goes_after_retention_and_once_its_entry_is_cut(
+def test_deleted_repository_is_removed_after_retention_and_log_compaction(
     replica: Replica,
 ) -> None:
     digest = push(replica, 1)
@@ -466,7 +472,7 @@ def test_a_tombstone_is_checked_neither_before_it_is_due_nor_after_its_removal(r
 
 
 @pytest.mark.usefixtures("among_many_tombstones")
-def test_a_purged_folder_that_apply_moves_after_a_sweep_goes_with_the_next(replica) -> None:
+def test_purged_folder_retired_after_a_sweep_is_removed_by_the_next_sweep(replica) -> None:
     replica.append(log_pb2.DeleteRepository(repository_id=REPOSITORY))
     replica.append(log_pb2.PurgeRepository(repository_id=REPOSITORY))
     replica.store.apply_batch(replica.log.entries[-2:], RecordingFiles())
@@ -476,7 +482,7 @@ def test_a_purged_folder_that_apply_moves_after_a_sweep_goes_with_the_next(repli
     assert replica.sweep() == 1
 
 
-def test_a_repository_that_is_deleted_during_a_sweep_does_not_end_the_node(
+def test_repository_deleted_during_a_sweep_does_not_crash_the_node(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     push(replica, 1)
@@ -494,7 +500,7 @@ def test_a_repository_that_is_deleted_during_a_sweep_does_not_end_the_node(
     assert not replica.layout.repository(REPOSITORY).exists()
 
 
-def test_what_a_killed_sweep_left_is_finished_by_the_next(replica: Replica) -> None:
+def test_leftovers_of_a_killed_sweep_are_removed_by_the_next_sweep(replica: Replica) -> None:
     (replica.layout.retired / "abandoned.git.swept.tmp" / "objects").mkdir(parents=True)
     half = replica.layout.retired_pack_folder / "pack-00.pack.swept.tmp"
     half.write_bytes(b"half")
@@ -503,7 +509,7 @@ def test_what_a_killed_sweep_left_is_finished_by_the_next(replica: Replica) -> N
     assert not (replica.layout.retired / "abandoned.git.swept.tmp").exists()
 
 
-def test_old_uploads_go_and_young_ones_stay(replica: Replica) -> None:
+def test_old_uploads_are_deleted_and_recent_ones_are_kept(replica: Replica) -> None:
     old, young = (replica.layout.quarantine / f"upload-{name}.tmp" for name in ("old", "young"))
     for path in (old, young):
         path.write_bytes(b"half")
@@ -514,7 +520,7 @@ def test_old_uploads_go_and_young_ones_stay(replica: Replica) -> None:
     assert young.exists()
 
 
-def test_the_link_that_a_fork_is_making_of_an_old_pack_is_no_abandoned_upload(
+def test_temporary_hard_link_of_a_running_fork_is_not_swept_as_an_old_upload(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has the time of the old file; apply then failed to rename it, and the node ended."""
@@ -544,7 +550,7 @@ def merge(replica: Replica, removed: list[int], added: int) -> None:
     replica.commit(replacement(removed, [added]))
 
 
-def test_a_purge_takes_all_files_once_the_log_may_be_cut(replica: Replica) -> None:
+def test_purge_deletes_all_files_once_the_log_can_be_compacted(replica: Replica) -> None:
     replaced = push(replica, 1)
     merge(replica, [1], 2)
     replica.layout.damaged.mkdir(exist_ok=True)
@@ -601,7 +607,7 @@ def test_purged_forks_share_one_search_for_a_packs_holders(replica: Replica) -> 
     assert search.call_count == 1
 
 
-def test_a_purged_pack_stays_for_an_entry_that_counts_on_it(replica: Replica) -> None:
+def test_purged_pack_is_kept_while_an_unapplied_entry_needs_it(replica: Replica) -> None:
     digest = push(replica, 1)
     delete_and_purge(replica)
     replica.append(transaction(update("refs/heads/main", 1), packs=[pack(1)], repository_id="twin"))
@@ -623,7 +629,7 @@ def test_a_restore_starts_the_retention_again(replica: Replica) -> None:
     assert replica.sweep() == 1
 
 
-def test_files_go_although_their_history_was_cut(replica: Replica) -> None:
+def test_retired_files_are_deleted_even_after_their_history_was_truncated(replica: Replica) -> None:
     replaced = push(replica, 1)
     merge(replica, [1], 2)
     replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
@@ -644,7 +650,7 @@ def merge_and_prune(replica: Replica) -> None:
     replica.commit(pruning([2], [3], computed_from=2, before_ms=replica.log.now_ms))
 
 
-def test_a_short_disk_frees_merged_packs_but_no_pruned_pack(replica: Replica) -> None:
+def test_low_disk_space_frees_merged_packs_but_not_pruned_packs(replica: Replica) -> None:
     merge_and_prune(replica)
     replica.cut()
     assert replica.sweep(merged=(99, {})) == 2
@@ -652,14 +658,18 @@ def test_a_short_disk_frees_merged_packs_but_no_pruned_pack(replica: Replica) ->
     assert not replica.held.has(GROUP, pack(1).digest)
 
 
-def test_a_pack_whose_removal_was_cut_from_the_history_counts_as_pruned(replica: Replica) -> None:
+def test_pack_whose_removal_was_truncated_from_the_history_counts_as_pruned(
+    replica: Replica,
+) -> None:
     merge_and_prune(replica)
     replica.wait(10**6)
     replica.commit(log_pb2.CutHistory(before_ms=replica.log.now_ms, files_kept_ms=10**10))
     assert replica.sweep(merged=(99, {})) == 0
 
 
-def test_a_merged_pack_stays_while_anybody_is_behind_the_merge(replica: Replica) -> None:
+def test_merged_pack_is_kept_while_a_replica_or_reader_is_behind_the_merge(
+    replica: Replica,
+) -> None:
     push(replica, 1)
     replica.cut()
     merge(replica, [1], 2)
@@ -673,7 +683,7 @@ def test_a_merged_pack_stays_while_anybody_is_behind_the_merge(replica: Replica)
     assert replica.sweep(merged=(index, {REPOSITORY: 2, "other": 1})) == 2
 
 
-async def test_a_writer_learns_whether_merged_packs_are_worth_waiting_for(replica: Replica) -> None:
+async def test_sweep_reports_whether_merged_packs_remain_to_be_freed(replica: Replica) -> None:
     sweeper = replica.new_sweeper()
     push(replica, 1)
     assert await sweeper.sweep_merged(GROUP, 0, {}) == (0, False)
@@ -681,14 +691,14 @@ async def test_a_writer_learns_whether_merged_packs_are_worth_waiting_for(replic
     assert await sweeper.sweep_merged(GROUP, 0, {}) == (0, True)
 
 
-def test_a_short_disk_keeps_a_merged_pack_that_a_fork_has(replica: Replica) -> None:
+def test_merged_pack_that_a_fork_uses_is_kept_despite_low_disk_space(replica: Replica) -> None:
     push(replica, 1)
     replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
     merge(replica, [1], 2)
     assert replica.sweep(merged=(99, {})) == 0
 
 
-def test_an_erasure_takes_merged_pruned_and_damaged_packs_but_no_later_one(
+def test_erasure_deletes_merged_pruned_and_damaged_packs_but_not_later_ones(
     replica: Replica,
 ) -> None:
     merge_and_prune(replica)
@@ -709,7 +719,7 @@ def test_an_erasure_takes_merged_pruned_and_damaged_packs_but_no_later_one(
     assert replica.kept_aside(pack(3).digest)
 
 
-def test_an_erasure_ends_no_retention_of_a_fork(replica: Replica) -> None:
+def test_erasure_does_not_end_the_retention_of_a_forks_packs(replica: Replica) -> None:
     shared = push(replica, 1)
     replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
     merge(replica, [1], 2)
@@ -722,7 +732,9 @@ def test_an_erasure_ends_no_retention_of_a_fork(replica: Replica) -> None:
     assert not replica.kept_aside(shared)
 
 
-def test_an_eviction_has_no_retention_and_keeps_the_later_log(replica: Replica) -> None:
+def test_evicted_repository_is_deleted_without_retention_and_later_entries_are_kept(
+    replica: Replica,
+) -> None:
     digest = replica.stage(1)
     replica.commit(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
     later = replica.append(transaction(update("refs/heads/other", 1)))
@@ -738,7 +750,9 @@ def test_an_eviction_has_no_retention_and_keeps_the_later_log(replica: Replica) 
 
 
 @pytest.mark.parametrize("settled_index", [mock.AsyncMock(return_value=2), None])
-async def test_an_evicted_folder_stays_until_the_eviction_is_settled(replica, settled_index):
+async def test_evicted_folder_is_kept_while_a_restart_snapshot_or_backup_may_need_it(
+    replica, settled_index
+):
     """A restart, a snapshot or the backup may still use a state that has the repository."""
     push(replica, 1)
     replica.cut()
@@ -747,7 +761,9 @@ async def test_an_evicted_folder_stays_until_the_eviction_is_settled(replica, se
     assert await replica.new_sweeper().sweep(GROUP) == 1
 
 
-def test_an_evicted_folder_waits_for_no_member_if_a_fork_has_its_packs(replica: Replica) -> None:
+def test_evicted_folder_is_deleted_despite_a_lagging_member_if_a_fork_has_its_packs(
+    replica: Replica,
+) -> None:
     digest = push(replica, 1)
     replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
     replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=True))
@@ -757,7 +773,9 @@ def test_an_evicted_folder_waits_for_no_member_if_a_fork_has_its_packs(replica: 
     assert replica.held.has(GROUP, digest)
 
 
-def test_a_wrong_index_of_evictions_ends_no_retention(replica: Replica, monkeypatch) -> None:
+def test_wrong_row_in_the_eviction_index_does_not_shorten_a_retention(
+    replica: Replica, monkeypatch
+) -> None:
     push(replica, 1)
     replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=10**9))
     row = REPOSITORY, replica.log.now_ms, replica.store.applied_index
@@ -776,7 +794,9 @@ async def test_a_finished_eviction_costs_later_sweeps_no_sync_of_the_state(repli
     settle.assert_not_awaited()
 
 
-async def test_a_member_is_blamed_only_if_it_keeps_an_entry_with_the_pack(replica: Replica):
+async def test_member_counts_as_blocking_a_deletion_only_if_it_pins_an_entry_with_the_pack(
+    replica: Replica,
+):
     digest = push(replica, 1)
     index = replica.store.applied_index
     replica.commit(transaction(update("refs/heads/other", 1)))
@@ -785,7 +805,7 @@ async def test_a_member_is_blamed_only_if_it_keeps_an_entry_with_the_pack(replic
     assert not await sweeper.compact_log_past(GROUP, {digest}, pin=index + 1)
 
 
-def test_a_snapshot_may_replace_the_store_during_the_sweep_of_an_eviction(replica: Replica) -> None:
+def test_sweep_of_an_eviction_survives_a_snapshot_that_replaces_the_state(replica: Replica) -> None:
     replica.stage(1)
     replica.commit(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
     replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=True))
@@ -831,7 +851,9 @@ def make_due(replica: Replica, kind: str) -> dict[str, Any]:
         ("erased", ""),
     ],
 )
-def test_files_wait_for_exactly_their_holds(replica: Replica, tmp_path: Path, kind, holds, hold):
+def test_each_kind_of_file_is_kept_only_for_the_reasons_that_apply_to_it(
+    replica: Replica, tmp_path: Path, kind, holds, hold
+):
     arguments = make_due(replica, kind)
     replica.pause = pause_of(tmp_path, 2**50) if hold == "pause" else None
     replica.writes_base = lambda group: hold == "base"
@@ -843,7 +865,7 @@ def test_files_wait_for_exactly_their_holds(replica: Replica, tmp_path: Path, ki
 
 
 @pytest.mark.parametrize("member", [{"never_sweeps": True}, {"retired_retention_s": 1e9}])
-def test_files_stay_as_long_as_on_any_member(replica: Replica, member):
+def test_files_are_kept_for_the_longest_retention_of_any_member(replica: Replica, member):
     make_due(replica, "deleted")
     replica.safeguards = Safeguards(**member)
     assert replica.sweep() == 0
@@ -852,7 +874,7 @@ def test_files_stay_as_long_as_on_any_member(replica: Replica, member):
 
 
 @pytest.mark.parametrize("kind", ["deleted", "evicted", "merged"])
-def test_a_base_that_begins_during_the_sweep_keeps_its_files(replica: Replica, kind):
+def test_base_backup_that_begins_during_the_sweep_keeps_its_files(replica: Replica, kind):
     arguments, cut_log = make_due(replica, kind), replica._cut_log
 
     async def begin_base(group, index):
@@ -864,7 +886,9 @@ def test_a_base_that_begins_during_the_sweep_keeps_its_files(replica: Replica, k
 
 
 @pytest.mark.parametrize("hold", ["base", "member"])
-def test_a_long_wait_is_logged_until_it_ends(replica: Replica, monkeypatch, caplog, hold):
+def test_long_delayed_deletion_is_logged_periodically_until_it_happens(
+    replica: Replica, monkeypatch, caplog, hold
+):
     make_due(replica, "evicted")
     replica.writes_base = lambda group: hold == "base"
     replica.member_needs = 1 if hold == "member" else None
@@ -888,7 +912,9 @@ def ticking_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("kind", "is_blamed"), [("deleted", True), ("staged", False), ("evicted", False)]
 )
-def test_a_base_is_blamed_only_for_files_that_would_go_without_it(replica, kind, is_blamed):
+def test_base_backup_counts_as_blocking_only_files_that_nothing_else_keeps(
+    replica, kind, is_blamed
+):
     make_due(replica, kind)
     replica.is_pinned = True  # so no eviction is settled
     replica.wanted = frozenset({pack(2).digest})  # so the staged pack is found twice
@@ -899,7 +925,9 @@ def test_a_base_is_blamed_only_for_files_that_would_go_without_it(replica, kind,
 
 
 @pytest.mark.usefixtures("ticking_clock")
-async def test_the_sweep_of_another_group_does_not_end_a_wait(replica: Replica, tmp_path: Path):
+async def test_sweep_of_another_group_does_not_reset_the_time_blocked_by_a_backup(
+    replica: Replica, tmp_path: Path
+):
     make_due(replica, "deleted")
     replica.writes_base = lambda group: True
     with contextlib.closing(Replica(tmp_path / "other")) as other:
@@ -931,7 +959,7 @@ def test_an_eviction_frees_merged_packs_unless_a_fork_had_them(replica, is_share
     assert replica.kept_aside(digest) == is_shared
 
 
-def test_nothing_goes_if_the_last_look_cannot_read_all_new_entries(replica, monkeypatch):
+def test_nothing_is_deleted_if_the_final_check_cannot_read_all_new_entries(replica, monkeypatch):
     digest = replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
     release = Sweeper._release_found
@@ -947,7 +975,7 @@ def test_nothing_goes_if_the_last_look_cannot_read_all_new_entries(replica, monk
     assert replica.staged(digest)
 
 
-def test_a_file_that_was_staged_again_earlier_is_not_missing_for_a_moment(tmp_path, monkeypatch):
+def test_file_staged_again_since_the_scan_is_not_even_renamed(tmp_path, monkeypatch):
     (path := tmp_path / "pack").write_text("old")
     found = sweep.with_inodes(path)
     (new := tmp_path / "new").write_text("new")
@@ -978,7 +1006,9 @@ def test_a_file_that_is_staged_again_just_before_its_removal_is_put_back(tmp_pat
         "UPDATE repositories SET deleted_ms = 1, purge_ms = 2",
     ],
 )
-def test_a_damaged_row_ends_no_retention(replica: Replica, damage: str) -> None:
+def test_damaged_row_fails_the_sweep_and_retained_packs_are_kept(
+    replica: Replica, damage: str
+) -> None:
     old = replica.stage(1)
     replica.commit(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
     new = replica.stage(2)

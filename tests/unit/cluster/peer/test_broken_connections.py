@@ -77,7 +77,7 @@ async def test_a_failed_connection_does_not_break_others_of_its_thread(connectio
 
 
 @pytest.mark.parametrize("closes", [False, True])
-async def test_one_turn_reads_all_waiting_frames_so_that_they_share_a_sync(connections, closes):
+async def test_all_waiting_frames_are_read_in_one_call(connections, closes):
     (near, far), _ = connections
     events = []
     writer = FrameWriter(near, 1000, lambda _, detail: pytest.fail(detail))
@@ -176,7 +176,7 @@ def test_a_link_stays_unstable_until_it_was_calm_for_a_whole_window(clock):
     assert not link.is_unstable
 
 
-def test_a_link_logs_at_a_bounded_rate_and_counts_the_rest(clock, caplog):
+def test_link_logging_is_rate_limited_and_counts_suppressed_messages(clock, caplog):
     link, logger = stability.LinkStability(), logging.getLogger("quorepo")
     for _ in range(1000):
         link.log(logger, "lost", logging.WARNING)

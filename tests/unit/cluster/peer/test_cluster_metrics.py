@@ -45,7 +45,7 @@ def test_group_status_is_published() -> None:
         assert line in text.splitlines()
 
 
-def test_old_leader_forgets_the_lag_of_others() -> None:
+def test_former_leader_drops_its_replica_lag_metrics() -> None:
     metrics = ClusterMetrics(CollectorRegistry())
     metrics.observe_group(STATUS)
     metrics.observe_group(dataclasses.replace(STATUS, group=0))
@@ -58,7 +58,7 @@ def test_old_leader_forgets_the_lag_of_others() -> None:
     assert 'quorepo_raft_has_leader{group="1"} 0.0' in text
 
 
-def test_everything_that_is_fed_shows_up() -> None:
+def test_recorded_events_appear_in_the_metrics() -> None:
     metrics = ClusterMetrics(CollectorRegistry())
     metrics.proposed(1, "applied", 0.003)
     push = log_pb2.Result(transaction={})

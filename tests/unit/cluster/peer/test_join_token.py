@@ -54,7 +54,7 @@ async def lab(tmp_path: Path) -> AsyncIterator[Lab]:
     await lab.close()
 
 
-async def test_a_token_with_garbage_is_told_so(lab: Lab, token: Credentials) -> None:
+async def test_malformed_join_request_gets_invalid_argument(lab: Lab, token: Credentials) -> None:
     node = await lab.node("n1")
     async with open_channel(member_of(node.address), token, KEEPALIVE) as channel:
         call: Any = channel.stream_stream(f"/{SERVICE.full_name}/Join")()
@@ -67,7 +67,7 @@ def member_of(lab_address: str) -> PeerAddress:
     return PeerAddress("", lab_address)
 
 
-async def test_a_token_reaches_join_and_the_directory_knows_it_by_its_digest(
+async def test_join_token_may_call_join_and_is_identified_by_its_digest(
     lab: Lab, token: Credentials, minted: MintedToken
 ) -> None:
     node = await lab.node("n1")
@@ -78,14 +78,16 @@ async def test_a_token_reaches_join_and_the_directory_knows_it_by_its_digest(
 
 
 @pytest.mark.parametrize("method", sorted(set(METHODS) - {"Join"}))
-async def test_a_token_reaches_nothing_else(lab: Lab, token: Credentials, method: str) -> None:
+async def test_join_token_may_call_no_other_method(
+    lab: Lab, token: Credentials, method: str
+) -> None:
     node = await lab.node("n1")
     async with open_channel(member_of(node.address), token, KEEPALIVE) as channel:
         call: Any = channel.stream_stream(f"/{SERVICE.full_name}/{method}")
         assert (await ended_with(call, b""))[0] == "PERMISSION_DENIED"
 
 
-async def test_a_node_does_not_join_with_its_certificate(lab: Lab) -> None:
+async def test_join_with_a_node_certificate_is_denied(lab: Lab) -> None:
     node = await lab.node("n1")
     async with open_channel(node.peer, credentials_of("n2"), KEEPALIVE) as channel:
         call: Any = peer_pb2_grpc.PeerStub(channel).Join(peer_pb2.JoinRequest(node="n3"))
@@ -94,7 +96,7 @@ async def test_a_node_does_not_join_with_its_certificate(lab: Lab) -> None:
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_a_newcomer_believes_no_other_cluster(
+async def test_joining_node_rejects_a_server_of_another_cluster(
     lab: Lab, tmp_path: Path, minted: MintedToken
 ) -> None:
     other = credentials_of("n1", signed_by="other cluster", trusts="other cluster")
@@ -107,7 +109,9 @@ async def test_a_newcomer_believes_no_other_cluster(
         assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-def test_mistakes_with_a_token_are_told(tmp_path: Path, minted: MintedToken) -> None:
+def test_damaged_expired_or_world_readable_token_file_gives_a_clear_error(
+    tmp_path: Path, minted: MintedToken
+) -> None:
     path = tmp_path / "token"
     mistakes: list[tuple[str | bytes, str]] = [
         ("", "holds no join token"),
@@ -131,7 +135,7 @@ def test_mistakes_with_a_token_are_told(tmp_path: Path, minted: MintedToken) -> 
 # ---- the shared secret
 
 
-def test_one_secret_makes_one_ca_everywhere(tmp_path: Path) -> None:
+def test_same_secret_derives_the_same_ca_on_every_node(tmp_path: Path) -> None:
     """What one node signed with the derived CA, another that derived it by itself accepts."""
     path = private(tmp_path / "secret", make_bootstrap_secret())
     secret = read_bootstrap_secret(path)
@@ -173,7 +177,7 @@ def test_a_secret_that_others_can_read_is_refused(tmp_path: Path) -> None:
         read_bootstrap_secret(path)
 
 
-def test_a_listener_is_never_certified_as_a_node() -> None:
+def test_listener_certificate_cannot_use_a_reserved_node_name() -> None:
     for name in ("n1.node.quorepo", "member.quorepo", "JOINING.quorepo."):
         with pytest.raises(ValueError, match="the cluster's own nodes"):
             issue_listener_certificate(authority(""), [name], now())

@@ -79,7 +79,7 @@ def copied(disk: Path, name: str) -> Path:
     return copy
 
 
-async def test_starts_of_one_disk_are_let_in_also_when_some_were_missed(
+async def test_restarted_peer_is_admitted_even_if_some_of_its_starts_were_missed(
     peer: Peer, tmp_path: Path
 ) -> None:
     for heard in (True, True, False, False, True):
@@ -91,7 +91,7 @@ async def test_starts_of_one_disk_are_let_in_also_when_some_were_missed(
             assert await peer.hear(boot) == ""
 
 
-async def test_copy_of_an_earlier_start_is_refused_and_the_disk_goes_on(
+async def test_stale_copy_of_a_disk_is_refused_and_the_original_is_admitted(
     peer: Peer, tmp_path: Path
 ) -> None:
     await peer.hear(start(tmp_path / "disk"))
@@ -103,7 +103,7 @@ async def test_copy_of_an_earlier_start_is_refused_and_the_disk_goes_on(
     assert await peer.hear(start(tmp_path / "disk")) == ""
 
 
-async def test_copy_that_was_let_in_first_shuts_the_original_out(
+async def test_original_disk_is_refused_once_its_copy_was_admitted(
     peer: Peer, tmp_path: Path
 ) -> None:
     original = start(tmp_path / "disk")
@@ -115,7 +115,7 @@ async def test_copy_that_was_let_in_first_shuts_the_original_out(
     assert await peer.hear(start(tmp_path / "disk")) == "other-history"
 
 
-async def test_copy_beside_the_running_original_is_the_one_that_is_refused(
+async def test_copy_of_a_disk_is_refused_while_the_original_is_running(
     peer: Peer, tmp_path: Path
 ) -> None:
     original = start(tmp_path / "disk")
@@ -128,7 +128,7 @@ async def test_copy_beside_the_running_original_is_the_one_that_is_refused(
     assert await peer.hear(original) == ""
 
 
-async def test_restart_before_the_old_stream_is_given_up_waits_and_is_let_in(
+async def test_restarted_peer_is_admitted_only_after_its_old_stream_has_ended(
     peer: Peer, tmp_path: Path
 ) -> None:
     await peer.hear(start(tmp_path / "disk"))
@@ -138,7 +138,9 @@ async def test_restart_before_the_old_stream_is_given_up_waits_and_is_let_in(
     assert await peer.hear(again) == ""
 
 
-async def test_disk_that_lost_what_it_acknowledged_is_refused(peer: Peer, tmp_path: Path) -> None:
+async def test_peer_whose_disk_lost_acknowledged_entries_or_terms_is_refused(
+    peer: Peer, tmp_path: Path
+) -> None:
     await peer.hear(start(tmp_path / "disk"))
     peer.around.heard = {1: Promised(term=4, acked=(4, 100), committed=90)}
     await peer.disks.save_promises()
@@ -163,7 +165,7 @@ def full_disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
         yield patch
 
 
-async def test_new_start_waits_while_a_full_disk_cannot_remember_it(
+async def test_peer_must_retry_while_a_full_disk_prevents_recording_its_start(
     peer: Peer, tmp_path: Path, full_disk: pytest.MonkeyPatch
 ) -> None:
     first, again = start(tmp_path / "disk"), start(tmp_path / "disk")
@@ -176,7 +178,7 @@ async def test_new_start_waits_while_a_full_disk_cannot_remember_it(
     assert await peer.hear(first) == "older-start"
 
 
-async def test_promises_that_a_full_disk_did_not_take_are_saved_later(
+async def test_saving_the_peers_acknowledgements_is_retried_after_enospc(
     peer: Peer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     await peer.hear(start(tmp_path / "disk"))
@@ -213,7 +215,7 @@ async def test_a_stream_needs_a_boot_record_but_a_request_to_join_does_not(
     assert peer.disks.is_last_start(REPLICA, peer_pb2.BootRecord())
 
 
-async def test_more_missed_starts_than_a_record_holds_are_no_alarm(
+async def test_peer_is_admitted_after_more_missed_starts_than_its_boot_record_holds(
     peer: Peer, tmp_path: Path
 ) -> None:
     boot = start(tmp_path / "disk")
@@ -225,14 +227,18 @@ async def test_more_missed_starts_than_a_record_holds_are_no_alarm(
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"format_version": 1, "disks": {"n1@d": {}}}'])
-async def test_damaged_memory_begins_again(tmp_path: Path, content: str, caplog) -> None:
+async def test_damaged_known_disks_file_is_reset_with_a_warning(
+    tmp_path: Path, content: str, caplog
+) -> None:
     (tmp_path / "known-disks.json").write_text(content)
     assert await Peer(tmp_path).hear(start(tmp_path / "disk")) == ""
     assert "check this node's disk" in caplog.text
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: file.write_text("[")])
-async def test_a_running_node_rewrites_its_damaged_memory(peer, tmp_path, damage, caplog) -> None:
+async def test_running_node_rewrites_a_damaged_known_disks_file(
+    peer, tmp_path, damage, caplog
+) -> None:
     older = start(tmp_path / "disk")
     await peer.hear(start(tmp_path / "disk"))
     await peer.disks.save_promises()
@@ -246,7 +252,9 @@ async def test_a_running_node_rewrites_its_damaged_memory(peer, tmp_path, damage
     assert await peer.hear(older) == "older-start"
 
 
-async def test_a_cancelled_save_is_not_taken_for_damage(peer, tmp_path, monkeypatch, caplog):
+async def test_cancelled_save_of_the_known_disks_file_is_not_mistaken_for_damage(
+    peer, tmp_path, monkeypatch, caplog
+):
     await peer.hear(start(tmp_path / "disk"))
     is_written, may_return = threading.Event(), threading.Event()
 
@@ -266,7 +274,9 @@ async def test_a_cancelled_save_is_not_taken_for_damage(peer, tmp_path, monkeypa
     assert "check this node's disk" not in caplog.text
 
 
-async def test_no_wrong_byte_in_the_memory_condemns_a_good_disk(tmp_path: Path) -> None:
+async def test_no_corrupt_byte_in_the_known_disks_file_gets_a_good_peer_refused(
+    tmp_path: Path,
+) -> None:
     boot = start(tmp_path / "disk")
     await Peer(tmp_path).hear(boot)
     file = tmp_path / "known-disks.json"
@@ -276,7 +286,7 @@ async def test_no_wrong_byte_in_the_memory_condemns_a_good_disk(tmp_path: Path) 
         assert await Peer(tmp_path).hear(boot) == "", file.read_bytes()
 
 
-def test_directory_put_together_of_parts_is_refused(tmp_path: Path) -> None:
+def test_boot_record_of_another_replica_in_the_data_directory_is_fatal(tmp_path: Path) -> None:
     begin_boot(tmp_path, "n1@other")
     with pytest.raises(FatalError, match="nothing was changed"):
         begin_boot(tmp_path, REPLICA)

@@ -75,7 +75,7 @@ async def raft_stream(channel: aio.Channel, *frames: bytes) -> Any:
 
 
 @pytest.mark.parametrize("method", sorted(set(METHODS) - {"Join"}))  # test_join_token.py
-async def test_bytes_that_are_no_message_are_told_so(
+async def test_unparsable_message_gets_invalid_argument(
     channel: aio.Channel, method: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     call: Any = channel.stream_stream(f"/{SERVICE.full_name}/{method}")()
@@ -107,7 +107,7 @@ async def test_random_bytes_never_open_a_stream(node: Node, channel: aio.Channel
         (first_frame(replica_id=" n2@d1"), "the certificate is of node 'n2'"),
     ],
 )
-async def test_stream_must_begin_with_who_speaks(
+async def test_stream_that_does_not_begin_with_its_sender_is_refused(
     node: Node, channel: aio.Channel, first: bytes, text: str
 ) -> None:
     call = await raft_stream(channel, first)
@@ -116,7 +116,7 @@ async def test_stream_must_begin_with_who_speaks(
     assert node.inbox.received == []
 
 
-async def test_speaker_cannot_change_within_a_stream(node: Node, channel: aio.Channel) -> None:
+async def test_sender_cannot_change_within_a_stream(node: Node, channel: aio.Channel) -> None:
     call = await raft_stream(channel, first_frame(message(1)))
     await call.read()
     await call.write(first_frame(message(2)))  # the same again is harmless
@@ -128,7 +128,7 @@ async def test_speaker_cannot_change_within_a_stream(node: Node, channel: aio.Ch
     assert node.inbox.terms_from("n2@d1") == [1, 2]
 
 
-async def test_garbage_ends_a_stream_and_what_came_before_it_counts(
+async def test_garbage_ends_a_stream_but_earlier_messages_are_delivered(
     node: Node, channel: aio.Channel
 ) -> None:
     call = await raft_stream(channel, first_frame(message(1)), frame(message(2)), NOT_A_MESSAGE)
@@ -150,7 +150,7 @@ async def test_giant_frame_is_refused_before_it_is_read(lab: Lab, node: Node) ->
     assert node.inbox.terms_from("n2@d1") == [1]
 
 
-async def test_bytes_that_are_no_tls_are_dropped(node: Node) -> None:
+async def test_connection_without_tls_is_closed(node: Node) -> None:
     for data in (b"GET / HTTP/1.1\r\n\r\n", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", os.urandom(5000)):
         reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
         writer.write(data)
@@ -331,7 +331,7 @@ def nonsense(rng: random.Random) -> peer_pb2.GroupMessage:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_nonsense_in_valid_frames_is_dropped(
+async def test_invalid_raft_messages_in_valid_frames_are_dropped(
     node: Node, channel: aio.Channel, engine: Engine, seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -344,7 +344,7 @@ async def test_nonsense_in_valid_frames_is_dropped(
     call.cancel()
 
 
-async def test_entry_that_is_no_command_ends_the_process_and_is_not_in_the_log(
+async def test_entry_with_an_unparsable_command_is_fatal_and_not_appended(
     node: Node, channel: aio.Channel, engine: Engine
 ) -> None:
     """No correct leader has one in its log: this node must not go on as if it knew better."""
@@ -362,7 +362,7 @@ async def test_entry_that_is_no_command_ends_the_process_and_is_not_in_the_log(
     [NOT_A_MESSAGE, b"", log_pb2.Command(version=99).SerializeToString()],
     ids=["garbage", "nothing", "newer"],
 )
-async def test_forwarded_garbage_is_refused_by_a_leader_that_lives_on(
+async def test_leader_refuses_a_forwarded_unparsable_command_without_crashing(
     node: Node, channel: aio.Channel, engine: Engine, data: bytes
 ) -> None:
     """It must not get into the log, where it would end every replica; nor end the leader."""

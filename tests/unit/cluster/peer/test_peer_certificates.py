@@ -51,7 +51,7 @@ def files(tmp_path: Path) -> Files:
     return Files(tmp_path)
 
 
-def test_what_was_issued_is_loaded(files: Files) -> None:
+def test_issued_certificate_loads_and_its_repr_hides_the_key(files: Files) -> None:
     credentials = files.load()
     assert credentials.node == "n1"
     assert credentials.expires_at - now() > 390 * DAY
@@ -69,7 +69,7 @@ def test_certificate_never_outlives_its_authority(files: Files) -> None:
     assert files.load().expires_at == certificate_of(files.ca).not_valid_after_utc
 
 
-def test_two_authorities_while_one_is_replaced(files: Files) -> None:
+def test_ca_file_may_hold_two_authorities_during_rotation(files: Files) -> None:
     files.ca.write_bytes(authority("next").certificate_pem + authority().certificate_pem)
     assert files.load().ca_pem.count(b"BEGIN CERTIFICATE") == 2
     files.put(issue_certificate(authority("next"), "n1", now()))
@@ -104,7 +104,7 @@ def with_names(
     )
 
 
-def test_certificates_of_other_tools_are_taken(files: Files) -> None:
+def test_certificate_with_additional_dns_names_is_accepted(files: Files) -> None:
     files.put(with_names(x509.DNSName("n1.node.quorepo"), x509.DNSName("git.example")))
     assert files.load()
 
@@ -153,13 +153,15 @@ MISTAKES: list[tuple[str, Callable[[Files], object], str]] = [
 @pytest.mark.parametrize(
     ("spoil", "words"), [m[1:] for m in MISTAKES], ids=[m[0] for m in MISTAKES]
 )
-def test_each_mistake_is_named(files: Files, spoil: Callable[[Files], object], words: str) -> None:
+def test_each_mistake_in_the_tls_files_gets_its_own_error_message(
+    files: Files, spoil: Callable[[Files], object], words: str
+) -> None:
     spoil(files)
     with pytest.raises(ConfigError, match=words):
         files.load()
 
 
-def test_encrypted_key_is_named(files: Files) -> None:
+def test_encrypted_key_is_refused_with_a_clear_error(files: Files) -> None:
     key = serialization.load_pem_private_key(files.key.read_bytes(), None)
     files.key.write_bytes(
         key.private_bytes(
@@ -172,7 +174,7 @@ def test_encrypted_key_is_named(files: Files) -> None:
         files.load()
 
 
-def test_dates_are_checked(files: Files) -> None:
+def test_expired_or_not_yet_valid_certificate_is_refused(files: Files) -> None:
     expires_at = files.load().expires_at
     with pytest.raises(ConfigError, match=r"certificate_file .* expired at \d{4}-"):
         files.load(expires_at)
@@ -185,7 +187,7 @@ def test_dates_are_checked(files: Files) -> None:
         files.load()
 
 
-def test_a_foreign_key_does_not_issue() -> None:
+def test_wrong_ca_key_cannot_issue_a_valid_certificate() -> None:
     key = issue_certificate(authority(), "n1", now()).key_pem
     issued = issue_certificate(CertifiedKey(authority().certificate_pem, key), "n2", now())
     certificate = x509.load_pem_x509_certificate(issued.certificate_pem)
@@ -197,7 +199,7 @@ def test_a_foreign_key_does_not_issue() -> None:
 
 
 @pytest.mark.parametrize("node", ["n1", "a", "x" * 32, "eu-west-1"])
-def test_a_node_is_found_again_in_its_name(node: str) -> None:
+def test_node_name_round_trips_through_its_dns_name(node: str) -> None:
     assert node_of_names([node_dns_name(node)]) == node
     assert node_of_names(["localhost", node_dns_name(node)]) == node
 
@@ -213,11 +215,11 @@ def test_a_node_is_found_again_in_its_name(node: str) -> None:
         ["n1.node.quorepo", "n2.node.quorepo"],
     ],
 )
-def test_other_names_are_of_no_node(names: list[str]) -> None:
+def test_unrelated_dns_names_identify_no_node(names: list[str]) -> None:
     assert node_of_names(names) is None
 
 
-def test_a_certificate_is_read_without_a_file() -> None:
+def test_certificate_chain_up_to_64_kib_is_readable_without_a_file_on_disk() -> None:
     chain = authority().certificate_pem * 40
     with as_file(chain) as path:
         assert Path(path).read_bytes() == chain

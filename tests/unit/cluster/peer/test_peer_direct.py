@@ -48,7 +48,7 @@ async def closed(connection: ssl.SSLSocket) -> bool:
         connection.close()
 
 
-async def test_frames_go_by_a_connection_of_their_own(lab: Lab) -> None:
+async def test_raft_frames_use_a_dedicated_connection(lab: Lab) -> None:
     one, two = await lab.pair()
     await wait_until(lambda: len(one.inbox.direct) == len(two.inbox.direct) == 2)
     one.transport.send(two.replica_id, [message(1)])
@@ -56,7 +56,7 @@ async def test_frames_go_by_a_connection_of_their_own(lab: Lab) -> None:
     assert one.metrics.registry.get_sample_value("quorepo_peer_direct", {"peer": "n2"}) == 1
 
 
-async def test_frames_go_by_the_stream_where_the_port_is_closed(
+async def test_raft_frames_fall_back_to_grpc_if_the_direct_port_is_blocked(
     lab: Lab, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A firewall that knows one port only, or a peer that is too old to name another."""
@@ -78,7 +78,7 @@ async def test_frames_go_by_the_stream_where_the_port_is_closed(
     assert "Raft messages use gRPC instead" in caplog.text
 
 
-async def test_nobody_is_heard_without_the_token_of_his_own_stream(
+async def test_direct_connection_needs_the_single_use_token_of_its_own_stream(
     lab: Lab, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = await lab.node("n1")
@@ -111,7 +111,9 @@ async def test_certificates_are_checked_at_both_ends(lab: Lab) -> None:
         assert not expected.arrived.done()
 
 
-async def test_callers_that_say_nothing_are_few(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_pending_handshakes_is_limited(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("quorepo.cluster.peer.direct._HANDSHAKES_MAX", 2)
     node = await lab.node("n1")
     direct = node.transport._direct
@@ -165,7 +167,7 @@ async def test_garbage_ends_the_stream(lab: Lab, data: bytes, told: str) -> None
     assert not node.inbox.received
 
 
-async def test_a_replica_that_was_removed_is_not_heard_any_more(lab: Lab) -> None:
+async def test_messages_from_a_removed_replica_are_refused(lab: Lab) -> None:
     node = await lab.node("n1")
     # Not of the configuration, so it is heard as a guest.
     two = await lab.node("n2")
@@ -177,7 +179,7 @@ async def test_a_replica_that_was_removed_is_not_heard_any_more(lab: Lab) -> Non
     assert not node.inbox.received
 
 
-async def test_port_that_is_taken_is_told(lab: Lab) -> None:
+async def test_port_in_use_is_a_configuration_error(lab: Lab) -> None:
     node = await lab.node("n1")
     with pytest.raises(FatalError, match=r"cannot listen.*change listen\.raft") as failure:
         caller("n2").listen("127.0.0.1", node.transport._direct.port)
@@ -185,7 +187,7 @@ async def test_port_that_is_taken_is_told(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("turns", range(6))
-async def test_a_close_right_behind_a_caller_leaves_no_socket_open(turns: int) -> None:
+async def test_closing_the_listener_right_after_a_connect_leaks_no_socket(turns: int) -> None:
     receiver = caller("n1")
     receiver.listen("127.0.0.1", 0)
     await asyncio.sleep(0)
@@ -219,7 +221,7 @@ async def test_a_reset_before_the_handshake_leaves_no_socket_open(side, monkeypa
 
 
 @pytest.mark.parametrize("ending", ["the stream breaks", "the node stops"])
-async def test_an_end_right_after_the_hello_leaves_nothing_open(lab, ending):
+async def test_stream_that_ends_right_after_the_hello_leaks_no_connection(lab, ending):
     transport = (await lab.node("n1")).transport
     two = await lab.node("n2")
     accepted = []

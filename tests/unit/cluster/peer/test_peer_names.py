@@ -76,7 +76,7 @@ async def test_the_first_pack_needs_no_dns(pair, dns):
     await assert_reaches(*pair)
 
 
-async def test_a_peer_with_an_unknown_name_is_reached_where_it_calls_from(pair, dns):
+async def test_peer_with_an_unresolvable_name_is_reached_at_its_source_address(pair, dns):
     dns.answer = socket.EAI_NONAME
     await link(*pair)
     await assert_reaches(*pair)
@@ -105,7 +105,7 @@ async def test_raft_returns_to_its_port_when_the_name_resolves_again(pair, dns, 
     await assert_reaches(one, two)
 
 
-async def test_calls_follow_a_name_that_moves(pair, dns):
+async def test_calls_follow_a_dns_name_to_its_new_address(pair, dns):
     one, two = pair
     await link(one, two)
     await assert_reaches(one, two)
@@ -121,7 +121,7 @@ async def test_calls_follow_a_name_that_moves(pair, dns):
     await assert_reaches(one, two)
 
 
-async def test_a_silent_address_is_passed(pair, dns):
+async def test_unresponsive_address_is_skipped(pair, dns):
     silent = ("127.0.0.2", pair[1].port)
     dns.answer = ["127.0.0.2", "127.0.0.1"]
     # Linux drops the packets of further callers once the queue is full.
@@ -131,7 +131,7 @@ async def test_a_silent_address_is_passed(pair, dns):
             await assert_reaches(*pair)
 
 
-async def test_a_call_to_another_address_of_a_node_does_not_follow_its_link(pair):
+async def test_call_to_another_address_of_a_node_does_not_use_its_raft_route(pair):
     one, two = pair
     await link(one, two)
     assert one.transport.route(two.peer)
@@ -154,7 +154,7 @@ async def test_a_call_to_another_address_of_a_node_does_not_follow_its_link(pair
         ("files mdns4_minimal [NOTFOUND=return] dns", socket.EAI_NONAME, ["127.0.0.1"]),
     ],
 )
-async def test_an_answer_outlives_an_outage_but_not_its_name(
+async def test_cached_address_survives_a_dns_outage_but_not_the_removal_of_the_name(
     dns, tmp_path, monkeypatch, sources, error, kept
 ):
     monkeypatch.setattr("quorepo.cluster.peer.resolver._NSSWITCH", tmp_path / "nsswitch.conf")
@@ -174,6 +174,6 @@ async def test_an_answer_outlives_an_outage_but_not_its_name(
     assert await resolver.resolve(NAME, 30) == kept
 
 
-def test_a_callers_address_is_read_in_both_families():
+def test_source_address_is_parsed_for_ipv4_and_ipv6():
     assert source_ip("ipv4:192.0.2.1:5000") == "192.0.2.1"
     assert source_ip("ipv6:%5B2001:db8::1%5D:5000") == "2001:db8::1"

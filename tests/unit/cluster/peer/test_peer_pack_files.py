@@ -76,7 +76,7 @@ def test_any_chunking_gives_the_same_files(
     assert b"".join(pieces) == joined[offset:]
 
 
-def test_restarted_arrival_forgets_what_came_before(layout: GroupLayout) -> None:
+def test_restarted_transfer_discards_its_earlier_bytes(layout: GroupLayout) -> None:
     header = header_of(b"right pack", b"right index")
     writer = PackWriter(layout, header)
     writer.write([b"wrong"])
@@ -109,7 +109,7 @@ print("survived")
         ("before_folder_fsync", True),
     ],
 )
-def test_kill_leaves_a_whole_pack_or_sweepable_rests(
+def test_kill_leaves_a_complete_pack_or_only_temporary_files(
     layout: GroupLayout, edge: str, held: bool
 ) -> None:
     header = header_of(b"pack", b"index")
@@ -130,7 +130,7 @@ def test_kill_leaves_a_whole_pack_or_sweepable_rests(
     assert DurablePacks.scan({1: layout}).digests(1) == {header.digest}
 
 
-def test_held_packs_know_quarantine_and_repositories(layout: GroupLayout) -> None:
+def test_scan_finds_complete_packs_in_quarantine_and_in_repositories(layout: GroupLayout) -> None:
     for number in range(3):
         pack = bytes([number])
         writer = PackWriter(layout, header_of(pack, b"index"))
@@ -149,7 +149,7 @@ def test_held_packs_know_quarantine_and_repositories(layout: GroupLayout) -> Non
     assert held.digests(0) == {b"x"}
 
 
-def test_removed_pack_is_still_given_to_whoever_catches_up(layout: GroupLayout) -> None:
+def test_retired_pack_is_still_served_to_lagging_peers(layout: GroupLayout) -> None:
     from quorepo.storage.disk.layout import retire_packs
 
     header = header_of(b"PACK", b"index")
@@ -168,7 +168,7 @@ def test_removed_pack_is_still_given_to_whoever_catches_up(layout: GroupLayout) 
     assert DurablePacks.scan({1: layout}).has(1, header.digest)
 
 
-def test_quarantine_is_made_durable_before_its_packs_count_as_held(
+def test_quarantine_folder_is_synced_before_its_packs_count_as_durable(
     layout: GroupLayout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A process may have died between the rename of a pack and the sync of its folder; a leader

@@ -60,7 +60,7 @@ async def assert_lacks(node: Node, pack: Pack) -> None:
 
 
 @pytest.mark.parametrize("pack", SIZES, ids=["small", "large", "batch", "index-heavy"])
-async def test_staged_pack_is_held_there(lab: Lab, pack: Pack) -> None:
+async def test_staged_pack_is_stored_on_the_receiver(lab: Lab, pack: Pack) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     pack.put(one.layout)
     await one.sender.stage(two.peer, pack.header)
@@ -99,7 +99,7 @@ async def test_a_derived_file_of_an_unknown_kind_is_dropped(lab):
 
 
 @pytest.mark.parametrize("pack", SIZES, ids=["small", "large", "batch", "index-heavy"])
-async def test_fetched_pack_is_held_here(lab: Lab, pack: Pack) -> None:
+async def test_fetched_pack_is_stored_locally(lab: Lab, pack: Pack) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     pack.put(one.layout)
     await two.receiver.fetch([one.peer], pack.header)
@@ -107,7 +107,7 @@ async def test_fetched_pack_is_held_here(lab: Lab, pack: Pack) -> None:
     await two.receiver.fetch([], pack.header)  # held: nobody is asked
 
 
-async def test_pack_that_is_held_is_not_sent_again(lab: Lab) -> None:
+async def test_pack_that_the_receiver_already_has_is_not_sent_again(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     big = make_pack(bytes(30_000_000), b"index")
     big.put(one.layout)
@@ -121,7 +121,7 @@ async def test_pack_that_is_held_is_not_sent_again(lab: Lab) -> None:
     assert two.held.digests(1) == {big.header.digest, SMALL.header.digest}
 
 
-async def test_a_pack_that_the_disk_lost_is_taken_again(lab: Lab) -> None:
+async def test_pack_that_the_disk_lost_is_transferred_again(lab: Lab) -> None:
     """It was said to be held, and a push could be acknowledged that no disk had."""
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
@@ -137,7 +137,9 @@ async def test_a_pack_that_the_disk_lost_is_taken_again(lab: Lab) -> None:
 
 @pytest.mark.parametrize("part", [0, 1])
 @pytest.mark.parametrize("pack", [SMALL, LARGE], ids=["small", "large"])
-async def test_other_bytes_are_refused_and_nothing_is_left(lab: Lab, pack: Pack, part: int) -> None:
+async def test_pack_with_a_wrong_digest_is_refused_and_leaves_no_file(
+    lab: Lab, pack: Pack, part: int
+) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     pack.put(one.layout)
     damaged = one.layout.quarantine_paths(pack.header.digest)[part]
@@ -155,7 +157,7 @@ async def test_other_bytes_are_refused_and_nothing_is_left(lab: Lab, pack: Pack,
     assert_holds(two, pack)
 
 
-async def test_pack_that_is_not_there_is_said_to_be_not_there(lab: Lab) -> None:
+async def test_transfer_of_a_missing_or_truncated_pack_fails_with_a_clear_error(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     with pytest.raises(NotFound, match=SMALL.header.digest.hex()):
         await one.sender.stage(two.peer, SMALL.header)
@@ -167,7 +169,9 @@ async def test_pack_that_is_not_there_is_said_to_be_not_there(lab: Lab) -> None:
         await one.sender.stage(two.peer, SMALL.header)
 
 
-async def test_a_pack_is_lost_only_if_who_should_have_it_says_so(lab: Lab) -> None:
+async def test_pack_counts_as_lost_only_if_the_peer_that_should_have_it_confirms_the_loss(
+    lab: Lab,
+) -> None:
     """And nobody who may have it fails to answer in another way."""
     one, two, three = await lab.node("n1"), await lab.node("n2"), await lab.node("n3")
     away = PeerAddress("n4", "127.0.0.1:1")
@@ -219,7 +223,7 @@ def chunk(data: bytes) -> peer_pb2.StagePackRequest:
         ),
     ],
 )
-async def test_nonsense_is_refused(
+async def test_malformed_stage_request_is_refused(
     lab: Lab, requests: list[peer_pb2.StagePackRequest], code: str, text: str
 ) -> None:
     node = await lab.node("n1")
@@ -265,7 +269,7 @@ async def test_promoted_pack_is_fetched_from_its_repository(lab: Lab) -> None:
     assert_holds(fourth, SMALL)
 
 
-async def test_interrupted_fetch_goes_on_where_it_stopped(lab: Lab) -> None:
+async def test_interrupted_fetch_resumes_at_its_offset_from_another_peer(lab: Lab) -> None:
     one, two, three = await lab.node("n1"), await lab.node("n2"), await lab.node("n3")
     LARGE.put(one.layout)
     LARGE.put(two.layout)
@@ -308,7 +312,9 @@ async def test_concurrent_arrivals_of_one_pack_share_a_transfer(lab: Lab) -> Non
     assert counted(one, "stage_out", "already_held") >= 2
 
 
-async def test_a_fetch_without_bytes_gives_way_to_a_staged_copy(lab: Lab, monkeypatch) -> None:
+async def test_fetch_that_has_received_nothing_yields_to_a_staged_copy(
+    lab: Lab, monkeypatch
+) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
     asked = asyncio.Event()
@@ -347,7 +353,9 @@ async def test_cancelled_transfers_leave_nothing(lab: Lab) -> None:
     assert_holds(two, big)
 
 
-async def test_full_disk_is_told_and_survived(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_fails_a_transfer_but_not_the_receiver(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     SMALL.put(one.layout)
 
@@ -366,7 +374,7 @@ async def test_full_disk_is_told_and_survived(lab: Lab, monkeypatch: pytest.Monk
     assert_holds(two, SMALL)
 
 
-async def test_pack_ends_where_the_disk_fills_while_it_arrives(lab: Lab) -> None:
+async def test_transfer_is_aborted_if_the_disk_fills_meanwhile(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
     asked: list[int] = []
@@ -403,7 +411,7 @@ async def test_a_pack_without_space_waits_for_evictions(lab: Lab) -> None:
     assert not two.receiver.lacks_space
 
 
-async def test_space_for_one_pack_is_not_promised_to_two(lab: Lab) -> None:
+async def test_concurrent_transfers_cannot_reserve_the_same_free_space(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     other = make_pack(LARGE.pack[::-1], LARGE.index)
     for pack in (LARGE, other):
@@ -444,7 +452,7 @@ async def test_disk_error_is_fatal_for_the_receiver(lab: Lab, edge: str) -> None
     assert_holds(two, SMALL)
 
 
-async def test_adopted_pack_is_held_only_when_it_is_there(lab: Lab) -> None:
+async def test_adopting_a_pack_fails_unless_its_files_exist(lab: Lab) -> None:
     node = await lab.node("n1")
     with pytest.raises(NotFound):
         await node.receiver.adopt(SMALL.header)
@@ -453,7 +461,7 @@ async def test_adopted_pack_is_held_only_when_it_is_there(lab: Lab) -> None:
     assert node.held.has(1, SMALL.header.digest)
 
 
-async def test_sending_can_be_paced(lab: Lab) -> None:
+async def test_sending_calls_the_rate_limiter_for_every_byte(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
     paces: list[int] = []
@@ -466,7 +474,7 @@ async def test_sending_can_be_paced(lab: Lab) -> None:
     assert sum(paces) == len(LARGE.pack) + len(LARGE.index)
 
 
-async def test_a_pull_succeeds_only_if_the_pack_is_on_that_disk(lab):
+async def test_pull_succeeds_only_if_the_pack_is_on_the_target_nodes_disk(lab):
     one, two, three = [await lab.node(name) for name in ("n1", "n2", "n3")]
     with pytest.raises(Unavailable):
         await one.sender.pull(three.peer, two.peer, Progress(), LARGE.header)
@@ -494,7 +502,9 @@ async def test_a_sender_that_stalls_does_not_hold_up_a_fetch(lab, monkeypatch, c
 
 
 @pytest.mark.parametrize("is_grown", [True, False])
-async def test_a_fetch_waits_for_a_stream_unless_its_client_holds_it_up(lab, monkeypatch, is_grown):
+async def test_fetch_waits_for_an_incoming_stream_unless_the_client_is_still_uploading(
+    lab, monkeypatch, is_grown
+):
     monkeypatch.setattr(receiver, "_GROWN_WAIT_S", 0)
     one, two, resume = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
     SMALL.put(one.layout)
@@ -529,7 +539,7 @@ async def start_slow_fetch(node, source):
     return fetch
 
 
-async def test_a_fetch_gives_way_to_a_late_pull(lab):
+async def test_slow_fetch_yields_to_a_later_pull(lab):
     far, near, node = [await lab.node(name) for name in ("n1", "n2", "n3")]
     LARGE.put(far.layout)
     LARGE.put(near.layout)
@@ -540,7 +550,7 @@ async def test_a_fetch_gives_way_to_a_late_pull(lab):
     assert counted(near, "fetch_out") == 1
 
 
-async def test_a_fetch_gives_way_to_a_stream_that_reports_its_whole_file_late(lab, monkeypatch):
+async def test_slow_fetch_yields_to_a_stream_once_its_upload_is_complete(lab, monkeypatch):
     monkeypatch.setattr(receiver, "_GROWN_WAIT_S", 0)
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
@@ -571,7 +581,7 @@ async def test_a_fetch_gives_way_to_a_stream_that_reports_its_whole_file_late(la
     ],
     ids=["fast", "slow", "slow once its buffers are full"],
 )
-async def test_only_a_fast_link_gets_whole_batches(lab, monkeypatch, write_s, sizes_kib):
+async def test_chunk_size_shrinks_on_a_slow_link(lab, monkeypatch, write_s, sizes_kib):
     one, pack, sizes = await lab.node("n1"), make_pack(bytes(3 * 2**20 - 1), b"i"), []
     pack.put(one.layout)
     clock = SimpleNamespace(monotonic=lambda: sum(write_s[: len(sizes)]))
@@ -612,7 +622,9 @@ def stream_unnamed(source, target, start, named):
     [b"", LARGE.pack[:5], LARGE.pack[:3_000_000], bytes(12) + LARGE.pack[12:3_000_000]],
     ids=["nothing", "a few bytes", "most", "with another header"],
 )
-async def test_a_pack_continues_the_bytes_that_came_before_its_name(lab, monkeypatch, start):
+async def test_transfer_reuses_the_bytes_streamed_before_the_digest_was_known(
+    lab, monkeypatch, start
+):
     monkeypatch.setattr(pack_files, "_REHASH_BYTES", 1_500_000)
     one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
     LARGE.put(one.layout)
@@ -623,7 +635,7 @@ async def test_a_pack_continues_the_bytes_that_came_before_its_name(lab, monkeyp
 
 
 @pytest.mark.parametrize("start", [bytes(13), bytes(6_000_000)], ids=["other", "too many"])
-async def test_wrong_bytes_before_a_pack_s_name_are_refused(lab, start):
+async def test_wrong_bytes_streamed_before_the_digest_was_known_are_refused(lab, start):
     one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
     LARGE.put(one.layout)
     named.set()
@@ -632,7 +644,7 @@ async def test_wrong_bytes_before_a_pack_s_name_are_refused(lab, start):
     await assert_lacks(two, LARGE)
 
 
-async def test_a_fetch_gives_way_to_a_stream_that_gets_its_name_late(lab):
+async def test_slow_fetch_yields_to_a_stream_once_its_digest_is_known(lab):
     one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
     LARGE.put(one.layout)
     stream = stream_unnamed(one, two, LARGE.pack[:3_000_000], named)
@@ -644,7 +656,7 @@ async def test_a_fetch_gives_way_to_a_stream_that_gets_its_name_late(lab):
     assert_holds(two, LARGE)
 
 
-async def test_a_pack_without_a_name_gets_half_of_the_free_space(lab, monkeypatch):
+async def test_stream_without_a_digest_may_use_only_half_of_the_free_space(lab, monkeypatch):
     one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
     LARGE.put(one.layout)
 

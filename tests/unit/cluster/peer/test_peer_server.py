@@ -84,7 +84,7 @@ async def test_certificate_that_names_no_node_is_refused(lab: Lab, method: str) 
         assert "names no node" in words
 
 
-async def test_unknown_method_is_told_so(lab: Lab) -> None:
+async def test_unknown_method_gets_unimplemented(lab: Lab) -> None:
     node = await lab.node("n1")
     async with open_channel(node.peer, credentials_of("n2"), KEEPALIVE) as channel:
         call: Any = channel.stream_stream(f"/{SERVICE.full_name}/NoSuchMethod")()
@@ -106,7 +106,9 @@ async def test_node_calls_reach_the_handler(lab: Lab) -> None:
     ("node", "replica_id"),
     [("n3", "n3@d2"), ("n2", "n3@d2"), ("n3", "n2@d2"), ("", ""), ("n2", "n2")],
 )
-async def test_a_node_brings_back_only_itself(lab: Lab, node: str, replica_id: str) -> None:
+async def test_node_cannot_rejoin_under_another_nodes_name(
+    lab: Lab, node: str, replica_id: str
+) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     request = peer_pb2.RejoinRequest(node=node, replica_id=replica_id)
     with pytest.raises(aio.AioRpcError, match="the certificate is of node 'n2'") as caught:
@@ -130,7 +132,7 @@ async def test_removed_replica_never_comes_back(lab: Lab) -> None:
     assert (await two.clients.rejoin(one.peer, rejoin, 5.0)).accepted
 
 
-async def test_removed_node_gets_nothing_that_is_stored(lab: Lab) -> None:
+async def test_removed_node_may_call_only_identify_and_rejoin(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     one.configuration = log_pb2.Configuration(removed_replica_ids=["n2@d1"])
     async with open_channel(one.peer, credentials_of("n2"), KEEPALIVE) as channel:
@@ -155,7 +157,7 @@ async def test_port_in_use_is_a_clear_error(lab: Lab) -> None:
     await second.stop()
 
 
-async def test_unformed_node_says_so() -> None:
+async def test_node_without_a_cluster_answers_unavailable_to_raft_and_pack_calls() -> None:
     server = PeerServer(credentials=credentials_of("n1"), node=Handler())
     peer = PeerAddress("n1", f"127.0.0.1:{await server.start('127.0.0.1:0')}")
     clients = peer_clients(credentials_of("n2"))

@@ -64,7 +64,7 @@ def next_start(disk: Path) -> peer_pb2.RaftFrame:
     )
 
 
-async def test_a_start_is_not_heard_when_a_later_one_was_let_in_during_its_hello(
+async def test_older_process_is_refused_if_a_newer_one_connects_during_its_handshake(
     tmp_path: Path,
 ) -> None:
     disks = KnownDisks(tmp_path / "known-disks.json", promised_nothing, nobody_answers)

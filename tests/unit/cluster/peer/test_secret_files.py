@@ -29,7 +29,7 @@ def status(mode: int, owner: int) -> os.stat_result:
         (0o444, ROOT, "defaultMode: 0440"),
     ],
 )
-def test_what_root_lends_to_the_group_of_the_node_is_private(
+def test_root_owned_secret_readable_by_the_nodes_group_counts_as_private(
     mode: int, owner: int, step: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: NODE)
@@ -64,9 +64,7 @@ def set_mode(path: Path, mode: int) -> None:
 
 
 @pytest.mark.parametrize("owner", [NODE, ROOT])
-def test_a_key_that_the_mount_of_a_volume_opened_to_the_group_is_read(
-    secret: Path, owner: int
-) -> None:
+def test_group_accessible_key_is_accepted_only_in_a_setgid_volume(secret: Path, owner: int) -> None:
     os.seteuid(ROOT)
     os.chown(secret, owner, NODE)
     os.chown(".", ROOT, NODE)
@@ -78,7 +76,9 @@ def test_a_key_that_the_mount_of_a_volume_opened_to_the_group_is_read(
     assert secret.stat().st_mode & 0o777 == (0o600 if owner == NODE else 0o660)
 
 
-def test_a_node_reads_the_secret_that_it_was_lent(secret: Path) -> None:
+def test_root_owned_secret_is_read_if_group_readable_but_not_if_world_readable(
+    secret: Path,
+) -> None:
     set_mode(secret, 0o440)
     assert read_private(secret, "tokens_file", "auth") == b"secret"
     set_mode(secret, 0o444)

@@ -20,7 +20,7 @@ async def test_a_dial_tries_all_addresses_of_a_name() -> None:
         await connect(ips, port, 5)
 
 
-async def test_an_address_that_is_silent_leaves_time_for_the_next() -> None:
+async def test_unresponsive_address_leaves_time_to_dial_the_next() -> None:
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         port = listener.getsockname()[1]
@@ -35,7 +35,7 @@ async def test_an_address_that_is_silent_leaves_time_for_the_next() -> None:
         assert made.getpeername() == ("127.0.0.1", port)
 
 
-def test_a_listener_stands_at_all_addresses_of_its_host() -> None:
+def test_listener_binds_all_addresses_of_its_host() -> None:
     names = {entry[0] for *_, entry in socket.getaddrinfo("localhost", 1, type=socket.SOCK_STREAM)}
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(s) for s in listening_sockets("localhost", 0)]

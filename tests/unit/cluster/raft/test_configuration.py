@@ -12,7 +12,7 @@ def configuration(*voters: str, learners: tuple[str, ...] = ()) -> log_pb2.Confi
     return log_pb2.Configuration(replicas=[*replicas, *(voter(n, votes=False) for n in learners)])
 
 
-def test_newest_entry_is_in_force_at_once() -> None:
+def test_newest_configuration_takes_effect_as_soon_as_it_is_appended() -> None:
     history = ConfigurationHistory(0, configuration("a", "b", "c"))
     history.append(5, configuration("a", "b"))
     assert voters_of(history.current) == {"a", "b"}

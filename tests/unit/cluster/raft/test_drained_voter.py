@@ -27,7 +27,7 @@ def test_drained_voter_is_not_elected_while_another_voter_can_win() -> None:
     assert cluster.wait_for_leader() is not drained
 
 
-def test_a_drained_voter_leads_as_the_last_resort() -> None:
+def test_drained_voter_is_elected_if_no_other_voter_can_win() -> None:
     """Only its log can win: no leader at all would be worse than one that hands over soon."""
     cluster, leader, drained = drained_cluster(12)
     behind = next(node for node in cluster.alive() if node not in (leader, drained))

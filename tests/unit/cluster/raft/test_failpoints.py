@@ -55,7 +55,7 @@ def test_count_action_counts_only_hits_of_its_failpoint() -> None:
     assert (hit_count("a.b"), hit_count("a.c")) == (3, 0)
 
 
-def test_error_is_an_io_error_from_the_given_hit_on() -> None:
+def test_error_action_raises_eio_from_the_given_hit_on() -> None:
     with enabled("a.b", "error", first_hit=2):
         failpoint("a.b")
         for _ in range(2):

@@ -79,7 +79,7 @@ def test_follower_with_a_full_disk_appends_nothing_until_space_is_freed() -> Non
     cluster.check_at_rest()
 
 
-def test_what_frees_space_is_accepted_down_to_half_of_the_reserve() -> None:
+def test_command_that_frees_space_is_accepted_down_to_half_of_the_reserve() -> None:
     cluster, (leader, follower, _), spaces = with_spaces(4)
     for space in spaces:
         space.is_low = True

@@ -37,7 +37,7 @@ def test_killed_leader_is_replaced_well_within_a_second(seed: int) -> None:
     assert cluster.now - killed_at < 0.8
 
 
-def test_a_replica_that_is_cut_off_names_no_leader() -> None:
+def test_partitioned_replica_reports_no_leader() -> None:
     """It never hears of another one: health went on calling such a node ready."""
     cluster = Cluster(2)
     leader = cluster.wait_for_leader()
@@ -178,7 +178,7 @@ def test_leadership_is_handed_over_under_load(seed: int) -> None:
     cluster.check_at_rest()
 
 
-def test_leadership_cannot_be_handed_to_a_replica_that_is_away() -> None:
+def test_leadership_transfer_to_a_crashed_replica_fails() -> None:
     cluster = Cluster(8)
     leader = cluster.wait_for_leader()
     away = followers_of(cluster, leader)[0]
@@ -279,7 +279,7 @@ def test_votes_of_non_members_are_not_counted() -> None:
 
 
 @pytest.mark.parametrize("voters", [2, 4])
-def test_half_of_the_voters_elect_nobody(voters: int) -> None:
+def test_evenly_split_cluster_elects_no_leader(voters: int) -> None:
     cluster = Cluster(12, voters=voters)
     nodes = list(cluster.nodes.values())
     cluster.partition(nodes[: voters // 2], nodes[voters // 2 :])
@@ -303,7 +303,7 @@ def stall_syncs(node: Node, count: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_stall_of_all_disks_costs_no_election(seed: int) -> None:
+def test_stall_of_all_disks_causes_no_election(seed: int) -> None:
     cluster = Cluster(seed)
     leader = cluster.wait_for_leader()
     cluster.run(1.0)

@@ -161,7 +161,7 @@ MUTANTS: dict[str, Patch] = {
 }
 
 
-def test_the_real_engine_passes_these_seeds() -> None:
+def test_unmutated_engine_passes_the_same_seeds() -> None:
     for seed in SEEDS:
         for members_change in (False, True):
             run_schedule(seed, membership=members_change)

@@ -10,7 +10,7 @@ def followers_of(cluster: Cluster, leader: Node) -> list[Node]:
     return [node for node in cluster.alive() if node is not leader]
 
 
-def test_leader_without_the_packs_refuses() -> None:
+def test_leader_refuses_a_command_whose_packs_it_lacks() -> None:
     cluster = Cluster(1)
     leader = cluster.wait_for_leader()
     follower = followers_of(cluster, leader)[0]
@@ -21,7 +21,7 @@ def test_leader_without_the_packs_refuses() -> None:
     assert not any(entry.kind == "command" for entry in cluster.committed.values())
 
 
-def test_follower_fetches_what_it_misses_and_takes_the_entry_then() -> None:
+def test_follower_fetches_missing_packs_and_then_appends_the_entry() -> None:
     cluster = Cluster(2)
     leader = cluster.wait_for_leader()
     leader.disk.packs.add(b"p")
@@ -35,7 +35,7 @@ def test_follower_fetches_what_it_misses_and_takes_the_entry_then() -> None:
     cluster.check_at_rest()
 
 
-def test_nothing_is_committed_that_a_majority_has_no_packs_for() -> None:
+def test_entry_is_not_committed_until_a_majority_has_its_packs() -> None:
     cluster = Cluster(3)
     cluster.pack_fetch_fails = 1.0
     leader = cluster.wait_for_leader()
@@ -124,7 +124,7 @@ def test_leader_resends_at_once_when_the_packs_arrived() -> None:
     cluster.check_packs(slow)
 
 
-def test_log_that_is_held_back_is_not_sent_again_and_again() -> None:
+def test_entries_are_not_resent_repeatedly_to_a_follower_that_waits_for_a_pack() -> None:
     cluster = Cluster(7)
     leader = cluster.wait_for_leader()
     slow, other = followers_of(cluster, leader)
@@ -154,7 +154,7 @@ def test_replicas_converge_after_a_restart_with_a_pack_entry_in_the_log() -> Non
     cluster.check_at_rest()
 
 
-def test_packs_that_arrive_in_a_later_term_acknowledge_nothing() -> None:
+def test_entry_whose_pack_arrives_in_a_later_term_is_not_acknowledged() -> None:
     """The entry was compared with the log of a leader of an older term; whoever leads now, even the
     same replica again, may have another log."""
     cluster = Cluster(9)

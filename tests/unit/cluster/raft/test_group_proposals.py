@@ -23,7 +23,7 @@ def test_proposal_on_any_replica_is_applied_there_before_it_is_answered() -> Non
         assert len(node.disk.state[1]) >= verdict.index
 
 
-def test_leader_stamps_its_clock() -> None:
+def test_entry_gets_its_timestamp_from_the_leader() -> None:
     cluster = Cluster(2)
     leader = cluster.wait_for_leader()
     follower = followers_of(cluster, leader)[0]
@@ -42,7 +42,7 @@ def test_without_a_leader_nothing_is_applied() -> None:
     assert (verdict.outcome, verdict.reason) == (Outcome.NOT_APPLIED, "no-leader")
 
 
-def test_follower_without_connection_to_the_leader_refuses() -> None:
+def test_follower_disconnected_from_the_leader_refuses_proposals() -> None:
     cluster = Cluster(4)
     leader = cluster.wait_for_leader()
     lonely = followers_of(cluster, leader)[0]
@@ -52,7 +52,7 @@ def test_follower_without_connection_to_the_leader_refuses() -> None:
     assert (verdict.outcome, verdict.reason) == (Outcome.NOT_APPLIED, "no-leader")
 
 
-def test_forwarded_proposal_is_unknown_when_the_leader_dies() -> None:
+def test_forwarded_proposal_has_an_unknown_outcome_if_the_leader_dies() -> None:
     cluster = Cluster(5)
     leader = cluster.wait_for_leader()
     follower = followers_of(cluster, leader)[0]
@@ -66,7 +66,7 @@ def test_forwarded_proposal_is_unknown_when_the_leader_dies() -> None:
     assert cluster.now - died_at < 0.1
 
 
-def test_entry_of_a_deposed_leader_is_certainly_not_applied_once_overtaken() -> None:
+def test_overwritten_entry_of_a_deposed_leader_is_reported_as_not_applied() -> None:
     cluster = Cluster(6)
     old = cluster.wait_for_leader()
     cluster.partition(followers_of(cluster, old))
@@ -85,7 +85,7 @@ def test_entry_of_a_deposed_leader_is_certainly_not_applied_once_overtaken() -> 
 
 
 @pytest.mark.parametrize("at_leader", [True, False])
-def test_every_wait_has_a_deadline(at_leader: bool) -> None:
+def test_proposal_that_is_never_applied_times_out_with_an_unknown_outcome(at_leader: bool) -> None:
     cluster = Cluster(7)
     leader = cluster.wait_for_leader()
     follower, other = followers_of(cluster, leader)
@@ -98,7 +98,7 @@ def test_every_wait_has_a_deadline(at_leader: bool) -> None:
     assert (proposed.verdict.outcome, proposed.verdict.reason) == (Outcome.UNKNOWN, "timeout")
 
 
-def test_what_expired_in_the_queue_is_never_appended() -> None:
+def test_proposal_that_expired_in_the_queue_is_never_appended() -> None:
     cluster = Cluster(40)
     raft = cluster.wait_for_leader().group()
     cluster.run(0.3)
@@ -121,7 +121,7 @@ def test_forward_reply_after_the_entry_was_applied_leaves_the_outcome_unknown() 
     assert attempt.future.result().outcome is Outcome.UNKNOWN
 
 
-def test_a_snapshot_over_an_entry_that_is_waited_for_leaves_its_outcome_unknown() -> None:
+def test_snapshot_that_covers_a_pending_proposal_leaves_its_outcome_unknown() -> None:
     cluster = Cluster(41)
     leader = cluster.wait_for_leader()
     cluster.run(0.3)
@@ -146,7 +146,7 @@ def test_too_many_waiting_proposals_are_refused() -> None:
     assert cluster.apply(leader, "room again").outcome is Outcome.APPLIED
 
 
-def test_waiting_bytes_are_limited() -> None:
+def test_proposal_beyond_the_queues_byte_limit_is_refused() -> None:
     cluster = Cluster(8, config=raft_config(proposal_queue_bytes_max=1000))
     leader = cluster.wait_for_leader()
     first, second, third = (cluster.propose(leader, name * 600) for name in "abc")
@@ -206,7 +206,7 @@ def test_stopping_the_host_resolves_pending_proposals_and_reads() -> None:
     assert (late.outcome, late.reason) == (Outcome.NOT_APPLIED, "stopped")
 
 
-def test_no_entry_may_be_larger_than_peers_take() -> None:
+def test_command_size_limit_above_what_peers_accept_is_rejected() -> None:
     """One that was broke every connection of the leader that had it."""
     with pytest.raises(ValidationError, match="command_bytes_max"):
         RaftConfig(command_bytes_max=8 * 1024**2)

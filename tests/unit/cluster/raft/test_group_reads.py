@@ -14,7 +14,7 @@ def followers_of(cluster: Cluster, leader: Node) -> list[Node]:
 
 
 @pytest.mark.parametrize("voters", [1, 3])
-def test_read_on_any_replica_sees_what_was_acknowledged(voters: int) -> None:
+def test_read_on_any_replica_sees_all_acknowledged_writes(voters: int) -> None:
     cluster = Cluster(1, voters=voters)
     leader = cluster.wait_for_leader()
     for i in range(10):
@@ -23,7 +23,7 @@ def test_read_on_any_replica_sees_what_was_acknowledged(voters: int) -> None:
             assert cluster.result(cluster.read(node)) >= index
 
 
-def test_read_on_a_follower_waits_for_its_own_state() -> None:
+def test_read_on_a_follower_waits_until_it_has_applied_the_read_index() -> None:
     cluster = Cluster(2)
     leader = cluster.wait_for_leader()
     follower = followers_of(cluster, leader)[0]
@@ -59,7 +59,7 @@ def test_leader_that_was_replaced_cannot_serve_a_stale_read(notice_s: float) -> 
     assert isinstance(reads[-1].exception(), Unavailable)
 
 
-def test_new_leader_answers_only_once_it_knows_what_is_committed() -> None:
+def test_new_leader_serves_reads_only_after_it_knows_the_commit_index() -> None:
     """Raft, section 8: its no-op has to be committed first."""
     cluster = Cluster(4)
     old = cluster.wait_for_leader()
@@ -94,7 +94,7 @@ def test_read_without_a_majority_ends_with_its_deadline() -> None:
     assert isinstance(future.exception(), Unavailable)
 
 
-def test_reads_that_wait_share_one_round() -> None:
+def test_concurrent_reads_share_one_confirmation_round() -> None:
     cluster = Cluster(7)
     leader = cluster.wait_for_leader()
     follower = followers_of(cluster, leader)[0]
@@ -197,7 +197,9 @@ def test_late_read_index_reply_still_completes_the_read() -> None:
 
 
 @pytest.mark.parametrize("leader_lists", [True, False])
-def test_partial_read_lists_the_scopes_of_missing_entries(monkeypatch, leader_lists) -> None:
+def test_partial_read_on_a_lagging_replica_reports_what_its_missing_entries_change(
+    monkeypatch, leader_lists
+) -> None:
     monkeypatch.setattr(lacked_changes, "_ENTRIES_MAX", 2)
     if not leader_lists:
         monkeypatch.setattr(read_index, "list_changes", lambda *_: ({}, 0))

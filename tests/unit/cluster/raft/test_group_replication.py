@@ -57,14 +57,14 @@ def test_append_that_arrives_late_removes_nothing() -> None:
     assert log_of(node) == [(0, b""), (1, b"a"), (1, b"b"), (1, b"c")]
 
 
-def test_only_what_contradicts_the_leader_is_removed() -> None:
+def test_only_entries_that_conflict_with_the_leader_are_removed() -> None:
     node = lone_follower()
     tell(node, append_from(1, (1, 0), [(2, 1, b"a"), (3, 1, b"b"), (4, 1, b"c")]))
     tell(node, append_from(2, (2, 1), [(3, 2, b"B")]), sender="n2@1")
     assert log_of(node) == [(0, b""), (1, b"a"), (2, b"B")]
 
 
-def test_commit_index_never_covers_what_was_not_compared() -> None:
+def test_commit_index_never_passes_the_last_entry_matched_with_the_leader() -> None:
     """S2: the leader's commit index says nothing of entries behind its append."""
     node = lone_follower()
     tell(node, append_from(1, (1, 0), [(2, 1, b"a"), (3, 1, b"b"), (4, 1, b"c")]))
@@ -72,7 +72,7 @@ def test_commit_index_never_covers_what_was_not_compared() -> None:
     assert node.group().engine.commit_index == 2
 
 
-def test_quiet_append_is_answered_only_where_it_does_not_fit_the_log(
+def test_append_marked_quiet_is_answered_only_on_a_log_mismatch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = lone_follower()
@@ -243,7 +243,7 @@ def test_state_of_another_node_is_refused() -> None:
         cluster.restart(leader)
 
 
-def test_entries_of_unknown_type_are_never_taken() -> None:
+def test_entries_of_unknown_type_are_never_appended() -> None:
     """X2: pysyncobj unpickles its types 2 and 3."""
     node = lone_follower()
     for kind in (3, 4, 255):
@@ -267,7 +267,7 @@ def test_groups_on_one_node_apply_only_their_own_commands() -> None:
         assert commands == [name]
 
 
-def test_leader_does_not_count_itself_for_what_it_has_not_synced() -> None:
+def test_leader_does_not_count_itself_toward_a_majority_for_unsynced_entries() -> None:
     """Its followers may be faster than its own disk."""
     cluster = Cluster(11)
     leader = cluster.wait_for_leader()

@@ -89,7 +89,9 @@ def deliver(node, sender, message):
 
 @pytest.mark.parametrize("grows_by", [0, 1, 2, 5])
 @pytest.mark.parametrize("has_stepped_down", [False, True])
-def test_a_reverted_leader_stops_before_it_commits_or_reads(cluster, grows_by, has_stepped_down):
+def test_leader_reverted_to_a_vm_snapshot_stops_before_it_commits_or_reads(
+    cluster, grows_by, has_stepped_down
+):
     leader = cluster.first
     cluster.write("forgotten 1", "forgotten 2")
     proposed = cluster.revert(leader, grows_by=grows_by)
@@ -117,7 +119,7 @@ def test_a_reverted_leader_stops_before_it_commits_or_reads(cluster, grows_by, h
     ],
     ids=lambda answer: next(iter(answer)),
 )
-def test_an_answer_from_before_the_revert_is_not_counted_either(cluster, answer):
+def test_reverted_leader_does_not_count_a_reply_from_before_the_revert(cluster, answer):
     """A follower's stream survives the revert if nothing on it had arrived since the snapshot."""
     leader, follower = cluster.first, cluster.others[0]
     cluster.write("forgotten")
@@ -133,7 +135,9 @@ def test_an_answer_from_before_the_revert_is_not_counted_either(cluster, answer)
 
 
 @pytest.mark.parametrize("has_previous_entry", [False, True])
-def test_a_follower_takes_nothing_on_top_of_a_forgotten_entry(cluster, has_previous_entry):
+def test_follower_appends_nothing_after_an_entry_that_the_reverted_leader_lost(
+    cluster, has_previous_entry
+):
     leader, follower = cluster.first, cluster.others[0]
     cluster.write("forgotten")
     cluster.revert(leader, grows_by=2)
@@ -203,7 +207,7 @@ def test_a_reverted_and_restarted_leader_gets_no_vote_with_its_longer_log(cluste
     assert cluster.commands_of(leader) == ["kept", "later 0", "later 1", "later 2"]
 
 
-def test_a_replica_is_reported_with_another_history_until_its_log_agrees(cluster):
+def test_replica_is_reported_as_diverged_until_its_log_checksum_matches(cluster):
     node, peer = cluster.others
     own = node.group().log.last_entry
     reported = []
@@ -301,7 +305,7 @@ def test_a_longer_log_does_not_hide_a_forgotten_uncommitted_entry():
 
 
 @pytest.mark.parametrize("replaced_on", ["leader", "follower"])
-def test_an_uncommitted_entry_that_only_one_side_has_replaced_is_no_revert(replaced_on):
+def test_uncommitted_entry_replaced_on_only_one_replica_is_not_taken_for_a_revert(replaced_on):
     cluster = RevertingCluster(voters=5)
     follower, *majority = cluster.others
     cluster.write_to_minority(follower, "replaced")
@@ -316,7 +320,7 @@ def test_an_uncommitted_entry_that_only_one_side_has_replaced_is_no_revert(repla
     assert cluster.apply(cluster.wait_for_leader(), "goes on").outcome is Outcome.APPLIED
 
 
-def test_a_promised_entry_that_was_compacted_is_no_revert(cluster, monkeypatch):
+def test_compaction_of_an_acknowledged_entry_is_not_taken_for_a_revert(cluster, monkeypatch):
     follower = cluster.others[0]
     cluster.write("promised", "later")
     monkeypatch.setattr(follower.journal, "first_index", lambda group: 5)

@@ -36,7 +36,7 @@ def follower_that_switches(cluster: Cluster) -> tuple[Node, Node]:
     return leader, follower
 
 
-def test_entries_are_not_taken_while_the_state_is_switched() -> None:
+def test_entries_are_not_appended_while_a_snapshot_is_installed() -> None:
     cluster = Cluster(1)
     leader, follower = follower_that_switches(cluster)
     last_index = follower.group().log.last_index
@@ -61,7 +61,7 @@ def test_a_snapshot_of_a_later_term_raises_the_term_first() -> None:
     assert raft.engine.current_term == term
 
 
-def test_entries_are_not_handed_over_while_the_state_is_switched(
+def test_entries_are_not_applied_while_a_snapshot_is_installed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = Cluster(2)

@@ -16,7 +16,7 @@ def at_rest(seed: int) -> tuple[Cluster, Node, list[Node]]:
     return cluster, leader, [node for node in cluster.alive() if node is not leader]
 
 
-def test_followers_apply_soon_after_a_write_that_nobody_there_waits_for() -> None:
+def test_followers_apply_a_write_soon_even_without_a_local_waiter() -> None:
     cluster, leader, followers = at_rest(1)
     index = cluster.apply(leader, "unawaited").index
     assert all(node.group().engine.applied_index < index for node in followers)
@@ -32,7 +32,7 @@ def test_a_follower_that_proposed_applies_at_once() -> None:
     assert cluster.now - started < 10 * 0.02  # four ways of 2 ms, and 5 ms of apply
 
 
-def test_a_read_at_a_follower_brings_the_newest_writes_there_at_once() -> None:
+def test_follower_read_gets_the_newest_writes_without_waiting_for_a_heartbeat() -> None:
     cluster, leader, followers = at_rest(3)
     waited = 0.0
     for number in range(10):
@@ -54,7 +54,7 @@ def test_writes_in_a_row_cost_two_messages_for_each_follower() -> None:
     assert cluster.messages - before <= 2 * len(followers) * (50 + heartbeats)
 
 
-def test_a_commit_index_by_itself_is_answered_by_nobody() -> None:
+def test_commit_index_notice_gets_no_reply() -> None:
     cluster, _, followers = at_rest(10)
     cluster.apply(followers[0], "first")
     before, started = cluster.messages, cluster.now
@@ -66,7 +66,7 @@ def test_a_commit_index_by_itself_is_answered_by_nobody() -> None:
     assert cluster.messages - before <= 7 * 20 + 2 * len(followers) * heartbeats
 
 
-def test_a_read_at_the_leader_asks_one_of_two_voters() -> None:
+def test_leader_read_is_confirmed_by_only_one_of_two_followers() -> None:
     cluster, leader, _ = at_rest(5)
     before = cluster.messages
     cluster.result(cluster.read(leader))
@@ -95,7 +95,7 @@ def count_turns(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return turns
 
 
-def test_a_read_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_runs_no_full_engine_step_on_any_node(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, leader, followers = at_rest(12)
     index = cluster.apply(leader, "first").index
     cluster.run(0.5)
@@ -104,7 +104,9 @@ def test_a_read_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not turns
 
 
-def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_group_sends_heartbeats_without_a_full_engine_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster, leader, _ = at_rest(7)
     turns = count_turns(monkeypatch)
     before = cluster.messages
@@ -114,7 +116,7 @@ def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -
     assert leader.group().engine.is_leader  # it heard them all the same
 
 
-def test_measuring_the_logs_needs_no_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measuring_the_logs_runs_no_full_engine_step(monkeypatch: pytest.MonkeyPatch) -> None:
     _, leader, _ = at_rest(7)
     turns = count_turns(monkeypatch)
     extents = leader.host.extents()
@@ -123,7 +125,7 @@ def test_measuring_the_logs_needs_no_turn(monkeypatch: pytest.MonkeyPatch) -> No
     assert not turns
 
 
-def test_an_idle_leader_that_is_not_heard_steps_down() -> None:
+def test_partitioned_idle_leader_steps_down() -> None:
     cluster, leader, followers = at_rest(9)
     cluster.partition([leader], followers, notice_s=60.0)
     cluster.run(1.1 * cluster.config.leader_fallback_timeout_s)
@@ -142,7 +144,7 @@ def test_idle_replica_reports_low_disk_space(monkeypatch: pytest.MonkeyPatch) ->
         assert low == [follower.replica_id]
 
 
-def test_heartbeats_of_all_groups_that_a_node_leads_leave_together(
+def test_heartbeats_of_all_groups_of_a_leader_share_one_frame(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     groups = (0, 1, 2)

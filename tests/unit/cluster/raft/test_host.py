@@ -242,7 +242,7 @@ def test_leader_status_reports_the_progress_of_every_replica(nodes: dict[str, Th
 # ---- one step, on the virtual clock
 
 
-def test_messages_of_a_step_leave_together() -> None:
+def test_messages_of_one_step_are_sent_in_one_batch_per_peer() -> None:
     cluster = Cluster(1, groups=(0, 1, 2))
     for group in (0, 1, 2):
         cluster.wait_for_leader(group)
@@ -287,7 +287,7 @@ def test_reads_of_several_groups_are_asked_in_one_message() -> None:
         assert cluster.result(read.future) > 0
 
 
-def test_one_sync_for_all_groups_of_a_step() -> None:
+def test_all_groups_share_one_fsync_per_step() -> None:
     cluster = Cluster(2, groups=(0, 1, 2), voters=1)
     for group in (0, 1, 2):
         cluster.wait_for_leader(group)

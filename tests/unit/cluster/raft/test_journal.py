@@ -93,7 +93,9 @@ def test_a_group_without_entries_has_index_0(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("index", "term"), [(5, 2), (3, 2), (4, 1), (0, 2)])
-def test_an_entry_that_does_not_follow_is_refused(tmp_path: Path, index: int, term: int) -> None:
+def test_entry_with_an_out_of_order_index_or_term_is_refused(
+    tmp_path: Path, index: int, term: int
+) -> None:
     with Journal.open(tmp_path) as journal:
         append(journal, 1, 1, 3, term=2)
         with pytest.raises(FatalError, match="cannot follow entry 3 of term 2"):
@@ -234,7 +236,7 @@ def test_a_short_log_in_use_does_not_keep_old_segments(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("copies", [1, 3, 4, 6])
-def test_a_log_that_was_half_copied_when_the_power_went_stays_whole(
+def test_power_cut_while_a_log_is_copied_forward_loses_no_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, copies: int
 ) -> None:
     """Its last entries stand where the other group's begin: only the first ones were in the way."""
@@ -286,7 +288,7 @@ def test_dropping_the_whole_log_is_refused(tmp_path: Path) -> None:
             journal.drop_prefix(1, 4)
 
 
-def test_much_unsynced_data_is_synced_by_itself(tmp_path: Path) -> None:
+def test_large_amount_of_unsynced_data_triggers_a_sync(tmp_path: Path) -> None:
     with Journal.open(tmp_path) as journal:
         for index in range(1, 4):
             journal.append(1, index, 1, bytes(16 << 20))
@@ -451,7 +453,7 @@ def test_io_error_is_fatal_and_never_retried(
         assert entries(journal, 1)[:3] == expected(1, 1, 3)
 
 
-def test_start_on_a_full_disk_leaves_nothing_and_is_tried_again(
+def test_open_on_a_full_disk_leaves_no_file_and_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Half a segment filled the disk for good, and no supervisor started the node again."""
@@ -506,7 +508,7 @@ def test_segment_is_rewritten_after_a_failed_fsync(
         assert path.stat().st_ino != os.fstat(before.fileno()).st_ino
 
 
-def test_any_interruption_of_a_sync_ends_the_journal(tmp_path: Path) -> None:
+def test_interrupted_sync_makes_the_journal_unusable(tmp_path: Path) -> None:
     def interrupt(_: float) -> None:
         raise KeyboardInterrupt
 

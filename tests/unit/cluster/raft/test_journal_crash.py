@@ -71,7 +71,7 @@ def test_source_scan_finds_the_journal_failpoints() -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_kill_at_every_edge_loses_nothing_that_was_acknowledged(directory: Path, name: str) -> None:
+def test_kill_at_any_failpoint_loses_no_acknowledged_write(directory: Path, name: str) -> None:
     if name.startswith(RECOVER):
         assert run(directory)[0] == 0
     # At the second time, so that there is something to lose; these two happen once per start.
@@ -88,7 +88,7 @@ def test_kill_at_every_edge_loses_nothing_that_was_acknowledged(directory: Path,
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_io_error_at_every_edge_ends_the_process(directory: Path, name: str) -> None:
+def test_io_error_at_any_failpoint_ends_the_process(directory: Path, name: str) -> None:
     if name.startswith(RECOVER):
         assert run(directory)[0] == 0
     status, acked, voted, errors = run(directory, f"{name}=error")
@@ -99,5 +99,5 @@ def test_io_error_at_every_edge_ends_the_process(directory: Path, name: str) -> 
     assert run(directory)[0] == 0
 
 
-def test_fatal_error_is_no_exception_that_a_broad_handler_swallows() -> None:
+def test_fatal_error_is_not_caught_by_except_exception() -> None:
     assert not issubclass(FatalError, Exception)

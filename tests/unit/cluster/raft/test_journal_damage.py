@@ -127,7 +127,7 @@ def acked_before(written: Written, length: int) -> int:
 
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 10_000), where=st.floats(0, 1), close=st.booleans())
-def test_cutting_the_last_file_anywhere_leaves_an_exact_prefix(
+def test_truncating_the_last_segment_anywhere_leaves_an_exact_prefix(
     seed: int, where: float, close: bool
 ) -> None:
     with written(seed, close=close) as journal:
@@ -145,7 +145,7 @@ def test_cutting_the_last_file_anywhere_leaves_an_exact_prefix(
 @given(
     seed=st.integers(0, 10_000), which=st.floats(0, 1), where=st.floats(0, 1), close=st.booleans()
 )
-def test_cutting_an_earlier_file_anywhere_is_refused(
+def test_truncating_an_earlier_segment_anywhere_is_refused(
     seed: int, which: float, where: float, close: bool
 ) -> None:
     """It was complete before the next one began: what is missing was synced."""
@@ -166,7 +166,7 @@ def test_cutting_an_earlier_file_anywhere_is_refused(
     mask=st.one_of(st.sampled_from([1, 2, 4, 8, 16, 32, 64, 128]), st.integers(1, 255)),
     close=st.booleans(),
 )
-def test_a_flipped_byte_anywhere_is_refused_or_cut_from_the_last_batch(
+def test_flipped_byte_is_refused_or_truncates_only_the_last_batch(
     seed: int, where: float, mask: int, close: bool
 ) -> None:
     with written(seed, close=close) as journal:
@@ -192,7 +192,7 @@ def test_a_flipped_byte_anywhere_is_refused_or_cut_from_the_last_batch(
 
 @settings(max_examples=300, deadline=None)
 @given(seed=st.integers(0, 10_000), data=st.data())
-def test_a_power_cut_during_a_sync_never_refuses_and_never_loses_what_was_synced(
+def test_journal_opens_with_all_synced_entries_after_a_power_cut_during_a_sync(
     seed: int, data: st.DataObject
 ) -> None:
     with tempfile.TemporaryDirectory(dir=FAST_DIRECTORY) as name:
@@ -267,7 +267,7 @@ def test_damage_in_the_middle_of_the_last_segment_is_fatal(tmp_path: Path) -> No
     assert path.read_bytes() == data  # a refusal changes nothing
 
 
-def test_zeros_in_an_earlier_batch_are_damage_and_no_tear(tmp_path: Path) -> None:
+def test_zeros_in_an_earlier_batch_count_as_damage_not_as_a_torn_write(tmp_path: Path) -> None:
     path, second, end = two_batches(tmp_path)
     data = path.read_bytes()
     path.write_bytes(data[: second - 40] + bytes(40) + data[second:])
@@ -302,7 +302,7 @@ def large_batch(directory: Path, *, then: str) -> Path:
     return path
 
 
-def test_a_sector_that_is_missing_from_the_last_batch_is_a_tear(tmp_path: Path) -> None:
+def test_sector_missing_from_the_last_batch_counts_as_a_torn_write(tmp_path: Path) -> None:
     large_batch(tmp_path, then="crash")
     state = reopened(tmp_path)
     assert state is not None
@@ -310,12 +310,12 @@ def test_a_sector_that_is_missing_from_the_last_batch_is_a_tear(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("then", ["clean end", "another sync", "another start", "next segment"])
-def test_a_sector_that_is_missing_from_a_synced_batch_is_damage(tmp_path: Path, then: str) -> None:
+def test_sector_missing_from_a_synced_batch_counts_as_damage(tmp_path: Path, then: str) -> None:
     large_batch(tmp_path, then=then)
     assert reopened(tmp_path) is None
 
 
-def test_a_missing_sector_is_damage_whatever_it_held(
+def test_zeroed_sector_before_later_batches_is_damage_at_any_alignment(
     tmp_path: Path,
 ) -> None:
     journal = Journal.open(tmp_path)
@@ -332,7 +332,7 @@ def test_a_missing_sector_is_damage_whatever_it_held(
         assert reopened(tmp_path) is None
 
 
-def test_a_flipped_bit_in_the_last_batch_is_damage_and_no_tear(tmp_path: Path) -> None:
+def test_flipped_bit_in_the_last_batch_counts_as_damage_not_as_a_torn_write(tmp_path: Path) -> None:
     path, second, end = two_batches(tmp_path)
     data = bytearray(path.read_bytes())
     data[end - 1] ^= 1
@@ -372,7 +372,7 @@ def test_a_missing_segment_is_fatal(tmp_path: Path, victim: int) -> None:
         Journal.open(tmp_path)
 
 
-def test_segments_of_two_journals_do_not_mix(tmp_path: Path) -> None:
+def test_segment_from_another_journal_is_refused(tmp_path: Path) -> None:
     for name in ("a", "b"):
         journal = Journal.open(tmp_path / name, segment_bytes_max=500)
         for index in range(1, 20):
@@ -399,7 +399,7 @@ def test_a_record_that_rots_while_the_journal_is_open_is_fatal(tmp_path: Path) -
         assert not journal.is_open
 
 
-def test_a_half_written_new_segment_is_forgotten(tmp_path: Path) -> None:
+def test_half_written_new_segment_is_deleted_at_open(tmp_path: Path) -> None:
     with Journal.open(tmp_path) as journal:
         journal.append(1, 1, 1, b"x")
     (tmp_path / "0000000002.segment.tmp").write_bytes(b"half")
@@ -411,7 +411,7 @@ def test_a_half_written_new_segment_is_forgotten(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("torn_bytes", range(40, 700, 40))
-def test_a_quiet_group_whose_move_was_torn_keeps_every_entry(
+def test_torn_copy_of_an_idle_groups_entries_loses_no_entry(
     tmp_path: Path, torn_bytes: int
 ) -> None:
     """Found by the simulator (seed 575): a disk got full while a quiet group was copied out of old
@@ -461,7 +461,9 @@ def over_zeros(directory: Path, shift: int) -> tuple[bytes, int, int]:
 
 
 @pytest.mark.parametrize("shift", range(1, 512, 73))
-def test_a_power_cut_over_zeros_leaves_what_was_acknowledged(tmp_path: Path, shift: int) -> None:
+def test_power_cut_in_a_preallocated_segment_keeps_acknowledged_entries(
+    tmp_path: Path, shift: int
+) -> None:
     """Any of the batch's sectors may have reached the disk."""
     data, begin, end = over_zeros(tmp_path / "journal", shift)
     (segment,) = (tmp_path / "journal").glob("*.segment")
@@ -481,7 +483,9 @@ def test_a_power_cut_over_zeros_leaves_what_was_acknowledged(tmp_path: Path, shi
 
 
 @pytest.mark.parametrize("shift", range(1, 512, 73))
-def test_a_flipped_bit_before_zeros_is_damage_and_no_tear(tmp_path: Path, shift: int) -> None:
+def test_flipped_bit_before_preallocated_zeros_counts_as_damage_not_as_a_torn_write(
+    tmp_path: Path, shift: int
+) -> None:
     data, begin, end = over_zeros(tmp_path / "journal", shift)
     (segment,) = (tmp_path / "journal").glob("*.segment")
     for offset in range(begin, end, 3):
@@ -489,7 +493,7 @@ def test_a_flipped_bit_before_zeros_is_damage_and_no_tear(tmp_path: Path, shift:
         assert reopened(tmp_path / "journal") is None, offset - begin
 
 
-def test_a_closed_journal_has_no_zeros_behind_it(tmp_path: Path) -> None:
+def test_closed_journal_has_no_trailing_zeros(tmp_path: Path) -> None:
     """An older program may read it, and the next segment tells how long the one before is."""
     with Journal.open(tmp_path, segment_bytes_max=2000) as journal:
         for index in range(1, 40):

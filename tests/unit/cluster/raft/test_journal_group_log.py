@@ -79,7 +79,7 @@ def test_log_matches_a_list_model_under_random_operations(
         journal.close()
 
 
-def test_an_empty_log_begins_as_pysyncobj_begins_it(log: GroupLog) -> None:
+def test_empty_log_starts_with_the_initial_entry_of_pysyncobj(log: GroupLog) -> None:
     assert log.read(1, 10, 1000) == [(b"\x01", 1, 0)]
     assert log.durable_index == 1
 
@@ -104,7 +104,7 @@ def test_read_respects_the_index_range_and_the_byte_limit(log: GroupLog) -> None
         log.read(9, 10, 1000)
 
 
-def test_terms_are_known_without_reading(log: GroupLog) -> None:
+def test_terms_of_entries_are_available_without_reading_the_entries(log: GroupLog) -> None:
     log.setCurrentTerm(3, None)
     log.append(b"x", 2, 3)
     terms = [log.term_at(index) if log.has(index) else None for index in (0, 1, 2, 3)]

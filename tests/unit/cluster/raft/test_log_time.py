@@ -60,7 +60,7 @@ def test_a_new_leader_whose_clock_is_off_begins_with_the_right_time(step_s: int)
     assert abs(off_by_s(cluster, cluster.wait_for_leader())) < SLACK_S
 
 
-def test_log_time_catches_up_at_once_after_all_were_off_for_a_week() -> None:
+def test_log_time_catches_up_at_once_after_the_cluster_was_off_for_a_week() -> None:
     cluster, _, _ = begin(5)
     for node in cluster.alive():
         cluster.crash(node)
@@ -87,7 +87,7 @@ def test_a_single_voter_trusts_its_clock() -> None:
     assert abs(off_by_s(cluster, leader) - 15 * DAY_S) < SLACK_S
 
 
-def test_of_two_voters_none_moves_log_time_ahead_alone() -> None:
+def test_log_time_jumps_only_if_the_clocks_of_both_voters_jump() -> None:
     cluster, leader, others = begin(9, voters=2)
     leader.clock_step_s = 15 * DAY_S
     assert abs(off_by_s(cluster, leader)) < SLACK_S

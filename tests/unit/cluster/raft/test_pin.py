@@ -19,14 +19,14 @@ def test_installed_pysyncobj_is_the_pinned_one() -> None:
     check_installed()
 
 
-def test_another_version_is_refused() -> None:
+def test_other_pysyncobj_version_is_refused() -> None:
     expected = r"version 0\.3\.18 is installed; run: .*pip install"
     with pytest.raises(FatalError, match=expected) as refused:
         check_source(SOURCE, "0.3.18")
     assert refused.value.exit_code == FatalError.EXIT_CONFIG
 
 
-def test_one_changed_byte_is_refused(tmp_path: Path) -> None:
+def test_pysyncobj_with_one_changed_byte_is_refused(tmp_path: Path) -> None:
     copy = tmp_path / "pysyncobj"
     shutil.copytree(SOURCE, copy)
     with (copy / "syncobj.py").open("ab") as file:

@@ -24,7 +24,7 @@ from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import enabled
 
 
-def test_no_file_is_term_0_without_a_vote(tmp_path: Path) -> None:
+def test_missing_vote_file_means_term_0_and_no_vote(tmp_path: Path) -> None:
     votes = VoteFile(tmp_path / "vote")
     assert (votes.exists, votes.term, votes.voted_for) == (False, 0, None)
 
@@ -57,7 +57,7 @@ def test_file_then_folder_are_synced_before_store_returns(
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_vote_that_a_killed_process_left_unsynced_is_durable_before_it_is_believed(
+def test_vote_left_unsynced_by_a_killed_process_is_synced_before_use(
     seed: int,
 ) -> None:
     """Simulator, seed 1795541846116: killed behind the rename and started again, a node took
@@ -76,7 +76,7 @@ def test_a_vote_that_a_killed_process_left_unsynced_is_durable_before_it_is_beli
     assert (votes.term, votes.voted_for) == (2, "b")
 
 
-def test_storing_what_is_stored_writes_nothing(
+def test_storing_an_unchanged_vote_writes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     votes = VoteFile(tmp_path / "vote")
@@ -93,7 +93,7 @@ def test_a_term_never_falls(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("second", ["b", None])
-def test_nobody_gets_a_second_vote_in_a_term(tmp_path: Path, second: str | None) -> None:
+def test_second_vote_in_the_same_term_is_fatal(tmp_path: Path, second: str | None) -> None:
     votes = VoteFile(tmp_path / "vote")
     votes.store(5, None)
     votes.store(5, "a")
@@ -103,7 +103,7 @@ def test_nobody_gets_a_second_vote_in_a_term(tmp_path: Path, second: str | None)
 
 
 @given(where=st.floats(0, 1), bit=st.integers(0, 7), cut=st.booleans())
-def test_any_damage_is_refused(
+def test_truncated_or_corrupt_vote_file_is_refused(
     tmp_path_factory: pytest.TempPathFactory, where: float, bit: int, cut: bool
 ) -> None:
     path = tmp_path_factory.mktemp("votes") / "vote"
@@ -133,7 +133,7 @@ def test_a_newer_format_version_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("edge", REPLACE_EDGES)
-def test_a_failed_store_leaves_the_old_or_the_new_vote(tmp_path: Path, edge: str) -> None:
+def test_failed_write_leaves_the_old_or_the_new_vote(tmp_path: Path, edge: str) -> None:
     votes = VoteFile(tmp_path / "vote")
     votes.store(1, "a")
     with enabled(f"{REPLACE}.{edge}", "error"), pytest.raises(FatalError) as error:
@@ -182,7 +182,7 @@ def test_vote_on_a_full_disk_uses_the_spare_space(
     assert VoteFile(tmp_path / "vote").voted_for == "b"
 
 
-def test_no_file_is_synced_again_after_a_full_disk_failed_its_fsync(
+def test_retry_after_enospc_in_fsync_writes_a_new_file(
     tmp_path: Path, spare: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     votes = VoteFile(tmp_path / "vote")

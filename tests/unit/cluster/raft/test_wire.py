@@ -135,7 +135,7 @@ def test_every_kind_of_the_protocol_is_covered() -> None:
     assert kinds == {field.name for field in declared}
 
 
-def test_refusals_that_a_proposer_cannot_tell_apart_travel_as_not_leader() -> None:
+def test_no_leader_and_leader_leaving_refusals_are_sent_as_not_leader() -> None:
     for refusal in (Refusal.NO_LEADER, Refusal.LEADER_LEAVING):
         message = {**REFUSED, "error": refusal}
         sent = encode_message(1, {**message, "term": 1, "clock_ms": 1})

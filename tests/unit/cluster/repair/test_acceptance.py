@@ -203,7 +203,9 @@ def test_any_bad_page_leaves_a_state_that_applies_every_command(
         (DIRECTORY, "users", "zeroed"),
     ],
 )
-def test_the_pages_that_most_writes_change(sound, copy_of, group, table, fault):
+def test_damage_to_a_frequently_written_page_leaves_a_usable_accepted_state(
+    sound, copy_of, group, table, fault
+):
     node, (layout, path) = sound[group], copy_of(group)
     number = min(pages_of(node, table))
     lose_write(path, number, node.contents[1] if fault == "stale" else b"")
@@ -213,7 +215,7 @@ def test_the_pages_that_most_writes_change(sound, copy_of, group, table, fault):
     assert current_generation(layout) == 2
 
 
-def test_a_lost_page_costs_only_its_own_rows(sound, copy_of):
+def test_zeroed_page_loses_only_its_own_rows(sound, copy_of):
     node, (layout, path) = sound[STORAGE], copy_of(STORAGE)
     with contextlib.closing(sqlite3.connect(path)) as state:
         query = "SELECT pageno, ncell FROM dbstat WHERE name = 'ref_changes' AND pagetype = 'leaf'"
@@ -229,7 +231,7 @@ def test_a_lost_page_costs_only_its_own_rows(sound, copy_of):
     ]
 
 
-def test_repositories_without_a_row_keep_their_refs_and_stay_deleted(sound, copy_of):
+def test_lost_repository_rows_are_recreated_with_their_refs_and_deletion_state(sound, copy_of):
     layout, path = copy_of(STORAGE)
     change_rows(path, "DELETE FROM repositories")
 
@@ -266,7 +268,7 @@ def test_repositories_without_a_row_keep_their_refs_and_stay_deleted(sound, copy
         (DIRECTORY, "INSERT INTO access_unused VALUES (1)"),
     ],
 )  # fmt: skip
-def test_a_wrong_row_is_fixed_before_apply_meets_it(sound, copy_of, group, change):
+def test_inconsistent_row_is_fixed_so_that_later_entries_apply(sound, copy_of, group, change):
     layout, path = copy_of(group)
     change_rows(path, change)
 
@@ -276,7 +278,7 @@ def test_a_wrong_row_is_fixed_before_apply_meets_it(sound, copy_of, group, chang
     assert draft.fixes
 
 
-def test_a_negative_prune_epoch_becomes_one_that_no_earlier_check_has_seen(sound, copy_of):
+def test_negative_prune_epoch_is_raised_above_the_applied_index(sound, copy_of):
     layout, path = copy_of(STORAGE)
     change_rows(path, "UPDATE repositories SET prune_epoch = -128")
 
@@ -301,7 +303,7 @@ def test_a_sound_state_needs_no_fix_and_is_left_alone(sound, copy_of, group):
         assert make_consistent(state, ()) == []
 
 
-def test_a_state_on_which_the_journal_fails_is_refused(copy_of, monkeypatch):
+def test_state_is_refused_if_replaying_the_journal_on_it_fails(copy_of, monkeypatch):
     layout, path = copy_of(STORAGE)
     change_rows(path, "UPDATE repositories SET counter = 1")
     monkeypatch.setattr(acceptance, "make_consistent", lambda *_: [])
@@ -314,7 +316,7 @@ def test_a_state_on_which_the_journal_fails_is_refused(copy_of, monkeypatch):
     ] == []
 
 
-def test_a_state_of_the_oldest_format_without_sums_is_accepted(tmp_path):
+def test_state_of_the_oldest_format_without_checksums_is_accepted(tmp_path):
     layout, log = GroupLayout(tmp_path, STORAGE), Log()
     layout.create()
     log.command(transaction(update("refs/heads/main", 1)))
@@ -328,7 +330,7 @@ def test_a_state_of_the_oldest_format_without_sums_is_accepted(tmp_path):
     assert (draft.losses, draft.fixes, rows_of(current(layout))) == ([], [], rows)
 
 
-def test_the_former_state_and_all_files_are_kept_and_the_backup_gets_a_base(
+def test_accept_keeps_the_old_state_and_all_files_and_requests_a_base_backup(
     sound, copy_of, monkeypatch
 ):
     layout, path = copy_of(STORAGE)
@@ -357,7 +359,9 @@ def test_the_former_state_and_all_files_are_kept_and_the_backup_gets_a_base(
 
 
 @pytest.mark.parametrize("outvoted_by", [[], ["n2", "n3"]])
-def test_outvoted_rows_are_not_called_right_because_they_match_their_sums(copy_of, outvoted_by):
+def test_state_that_the_majority_contradicted_is_suspect_despite_valid_checksums(
+    copy_of, outvoted_by
+):
     layout, _ = copy_of(DIRECTORY)
     save_record(layout, DamageRecord(Damage(1, "rows", outvoted_by)))
 

@@ -134,7 +134,7 @@ def is_troubled(node):
 
 
 @pytest.mark.parametrize("first", KINDS)
-def test_no_sound_state_is_replaced_from_a_worse_one_and_there_is_always_a_way_on(first):
+def test_every_mix_of_faults_is_repairable_and_no_good_state_is_replaced_by_a_worse_one(first):
     for others, are_up in itertools.product(
         itertools.product(KINDS, repeat=2), itertools.product([True, False], repeat=3)
     ):

@@ -38,7 +38,9 @@ def store(tmp_path_factory):
 @pytest.mark.parametrize(
     ("behind", "agrees", "copied"), [(0, True, 1), (9, True, 10), (9, False, 10), (-3, False, 1)]
 )
-async def test_it_reaches_back_just_to_the_slowest_peer(store, behind, agrees, copied):
+async def test_comparison_uses_checksums_only_back_to_the_slowest_peer(
+    store, behind, agrees, copied
+):
     index = store.applied_index - behind
     total = dict(store.totals())[index] if agrees else b"other"
     status = CoreStatus(node="b")
@@ -82,7 +84,7 @@ def hear(node, network):
 
 
 @in_virtual_time
-async def test_a_state_that_a_majority_contradicts_is_damaged_and_serves_nothing(
+async def test_state_that_a_majority_contradicts_is_marked_damaged_and_stops_serving(
     node, comparisons, hear
 ):
     await comparisons.follow(await hear(b="other", c="other"))
@@ -92,7 +94,9 @@ async def test_a_state_that_a_majority_contradicts_is_damaged_and_serves_nothing
 
 
 @in_virtual_time
-async def test_regular_statuses_alone_condemn_no_state(node, comparisons, hear):
+async def test_outdated_status_reports_alone_do_not_mark_a_state_as_damaged(
+    node, comparisons, hear
+):
     outdated = await hear(b="other", c="other")
     await hear(b="same", c="same")
 
@@ -102,7 +106,7 @@ async def test_regular_statuses_alone_condemn_no_state(node, comparisons, hear):
 
 
 @in_virtual_time
-async def test_a_dispute_starts_one_check_of_the_own_rows(node, comparisons, scrub, hear):
+async def test_checksum_mismatch_with_a_peer_starts_one_local_scrub(node, comparisons, scrub, hear):
     checks = []
     for total in ("same", "other", "other"):
         scrub.is_busy = False
@@ -114,7 +118,7 @@ async def test_a_dispute_starts_one_check_of_the_own_rows(node, comparisons, scr
 
 
 @in_virtual_time
-async def test_a_dispute_ends_when_the_opponent_agrees(node, comparisons, hear):
+async def test_checksum_mismatch_is_cleared_when_the_peer_agrees_again(node, comparisons, hear):
     await comparisons.decide(await hear(b="other"))
 
     await comparisons.follow(await hear(b="same"))
@@ -123,7 +127,7 @@ async def test_a_dispute_ends_when_the_opponent_agrees(node, comparisons, hear):
 
 
 @in_virtual_time
-async def test_a_lasting_dispute_asks_for_all_totals_only_every_few_seconds(
+async def test_lasting_mismatch_requests_all_checksums_only_every_few_seconds(
     network, comparisons, hear
 ):
     heard = await hear(b="other")
@@ -145,7 +149,7 @@ async def test_a_lasting_dispute_asks_for_all_totals_only_every_few_seconds(
     ],
 )
 @in_virtual_time
-async def test_new_sums_and_copies_are_confirmed_by_a_majority_of_witnesses(
+async def test_rebuilt_or_copied_state_is_confirmed_by_a_majority_of_independent_replicas(
     node, network, comparisons, hear, trust, origin, agreeing, is_confirmed
 ):
     node.store.set_trust(trust)
@@ -177,7 +181,9 @@ async def test_a_snapshot_does_not_inherit_the_confirmation_of_the_state_that_it
 
 @pytest.mark.parametrize("why", ["damaged", "recounting", "without sums"])
 @in_virtual_time
-async def test_a_state_whose_totals_mean_nothing_is_in_no_dispute(node, comparisons, hear, why):
+async def test_state_without_usable_checksums_reports_no_mismatch_with_peers(
+    node, comparisons, hear, why
+):
     heard = await hear(b="other")
     await comparisons.decide(heard)
     if why == "damaged":

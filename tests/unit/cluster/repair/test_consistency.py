@@ -56,7 +56,7 @@ def test_an_unknown_level_is_lowered_only_if_its_row_is_suspect(state, suspect, 
 
 
 @pytest.mark.parametrize("result", [b"", b"\xff"])
-def test_a_retry_of_a_request_with_a_malformed_result_is_told_that_it_is_unknown(state, result):
+def test_malformed_stored_result_is_replaced_by_request_expired(state, result):
     state.execute("UPDATE requests SET result = ?", (result,))
 
     make_consistent(state, ())
@@ -96,7 +96,7 @@ def test_only_records_that_apply_cannot_parse_are_removed(state, kind, name, rec
     ],
     ids=["a future entry", "the end of the current timeline", "a short digest", "no repository"],
 )
-def test_a_row_that_apply_cannot_have_written_is_removed(state, table, row):
+def test_invalid_row_is_removed(state, table, row):
     before = state.execute(f"SELECT * FROM {table}").fetchall()
     state.execute(f"INSERT INTO {table} VALUES ({row})")
 

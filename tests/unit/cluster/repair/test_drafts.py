@@ -76,7 +76,7 @@ def lose_page(node, table):
     zero_page(node.path(STORAGE), page)
 
 
-def test_a_group_without_a_state_gets_no_draft(node):
+def test_group_without_a_state_gets_no_salvaged_copy(node):
     shutil.rmtree(node.layouts[STORAGE].state_dir)
     node.layouts[STORAGE].create()
 
@@ -97,7 +97,7 @@ def test_a_state_of_a_newer_format_is_refused(node):
         drafts_of(node)
 
 
-def test_a_draft_needs_no_space_for_a_second_copy(node, monkeypatch):
+def test_salvage_needs_no_space_for_a_second_copy(node, monkeypatch):
     def copy(*_):
         raise OSError(errno.ENOSPC, "no space")
 
@@ -107,7 +107,7 @@ def test_a_draft_needs_no_space_for_a_second_copy(node, monkeypatch):
     assert drafts_of(node)
 
 
-def test_a_state_that_passes_its_checks_is_still_fixed(node):
+def test_inconsistent_state_is_fixed_even_if_its_checksums_pass(node):
     change_rows(node.path(STORAGE), "UPDATE repositories SET counter = 1")
     rebuild_sums(node, Trust.CONFIRMED)
 
@@ -125,7 +125,7 @@ def test_a_state_that_passes_its_checks_is_still_fixed(node):
         (Trust.CONFIRMED, True, []),
     ],
 )
-def test_sums_that_were_rebuilt_do_not_vouch_for_damaged_rows(node, trust, is_damaged, tables):
+def test_damaged_state_with_rebuilt_checksums_is_still_suspect(node, trust, is_damaged, tables):
     run(node, f"UPDATE local_sums_head SET trust = {trust}")
     if is_damaged:
         note_damage(node)
@@ -135,7 +135,7 @@ def test_sums_that_were_rebuilt_do_not_vouch_for_damaged_rows(node, trust, is_da
     assert [loss.table for loss in draft.losses] == tables
 
 
-def test_damage_that_the_rebuilt_sums_locate_is_blamed_only_on_its_ranges(node):
+def test_damage_located_by_rebuilt_checksums_is_reported_only_for_its_ranges(node):
     run(node, LOSE_REQUESTS)
     run(node, f"UPDATE local_sums_head SET trust = {Trust.UNCONFIRMED}")
     note_damage(node)
@@ -145,7 +145,7 @@ def test_damage_that_the_rebuilt_sums_locate_is_blamed_only_on_its_ranges(node):
     assert [loss.table for loss in draft.losses] == ["requests"]
 
 
-def test_an_outvoted_state_may_be_wrong_beyond_its_failing_ranges(node):
+def test_state_that_the_majority_contradicted_is_suspect_in_all_tables(node):
     run(node, LOSE_REQUESTS)
     note_damage(node, ["n2", "n3"])
 
@@ -154,7 +154,7 @@ def test_an_outvoted_state_may_be_wrong_beyond_its_failing_ranges(node):
     assert [loss.table for loss in draft.losses] == ["requests", ANY_TABLE]
 
 
-def test_a_storage_group_loses_neither_paths_nor_access_data(node):
+def test_damaged_storage_group_reports_no_loss_of_paths_or_access_data(node):
     note_damage(node, ["n2", "n3"])
 
     [draft] = drafts_of(node)
@@ -164,7 +164,7 @@ def test_a_storage_group_loses_neither_paths_nor_access_data(node):
 
 
 @pytest.mark.parametrize(("table", "is_access"), [("requests", False), ("paths", True)])
-def test_only_some_tables_of_the_directory_decide_on_access(node, table, is_access):
+def test_only_the_loss_of_access_tables_counts_as_lost_access_data(node, table, is_access):
     change_rows(node.path(DIRECTORY), f"DELETE FROM {table}")
 
     [draft] = drafts_of(node)
@@ -182,7 +182,7 @@ def test_only_some_tables_of_the_directory_decide_on_access(node, table, is_acce
     ],
     ids=["lost", "wrong", "older sums", "wrong index of the sums"],
 )
-def test_an_accepted_state_continues_after_the_entry_that_it_has_applied(node, script):
+def test_accepted_state_keeps_its_applied_index(node, script):
     position = node.rows(STORAGE, "SELECT * FROM position")
     node.push("app", 4)
     node.write_journal()
@@ -195,7 +195,7 @@ def test_an_accepted_state_continues_after_the_entry_that_it_has_applied(node, s
     assert node.rows(STORAGE, "SELECT * FROM position") == position
 
 
-def test_an_old_position_that_matches_its_old_sum_is_corrected(node):
+def test_stale_applied_index_is_corrected_even_if_it_matches_its_stale_checksum(node):
     [old_position] = node.rows(STORAGE, "SELECT * FROM position")
     [(old_sum,)] = node.rows(STORAGE, "SELECT sum FROM local_sums WHERE name = 'position'")
     node.push("app", 4)
@@ -211,7 +211,7 @@ def test_an_old_position_that_matches_its_old_sum_is_corrected(node):
     assert node.rows(STORAGE, "SELECT applied_index FROM position") == {(4,)}
 
 
-def test_a_state_without_sums_lists_what_it_cannot_read(node):
+def test_state_without_checksums_reports_unreadable_tables_as_losses(node):
     run(node, NO_SUMS)
     lose_page(node, "requests")
 
@@ -220,7 +220,7 @@ def test_a_state_without_sums_lists_what_it_cannot_read(node):
     assert draft.losses == [Loss("requests")]
 
 
-def test_a_state_without_sums_and_position_is_refused(node):
+def test_state_without_checksums_and_applied_index_is_refused(node):
     run(node, f"{NO_SUMS}; DELETE FROM position")
 
     with pytest.raises(DamagedState, match="which log entries"):
@@ -231,7 +231,7 @@ def test_a_state_without_sums_and_position_is_refused(node):
     ("script", "finding"),
     [("DELETE FROM position", "which log entries"), (LOSE_REQUESTS, "no longer has")],
 )
-def test_a_state_that_the_journal_does_not_continue_is_refused(node, script, finding):
+def test_state_is_refused_if_the_journal_lacks_its_next_entries(node, script, finding):
     node.push("app", 4)
     node.push("app", 5)
     node.write_journal()
@@ -244,7 +244,9 @@ def test_a_state_that_the_journal_does_not_continue_is_refused(node, script, fin
 
 
 @pytest.mark.parametrize(("is_sound", "blamed"), [(True, FailingEntry), (False, DamagedState)])
-def test_a_failing_entry_is_blamed_only_if_the_state_is_sound(node, monkeypatch, is_sound, blamed):
+def test_apply_error_is_attributed_to_the_entry_only_if_the_state_is_undamaged(
+    node, monkeypatch, is_sound, blamed
+):
     node.push("app", 4)
     node.write_journal()
     if not is_sound:
@@ -270,7 +272,7 @@ def test_the_log_that_a_snapshot_has_replaced_is_not_applied(node):
     assert (draft.outcome.last_index, draft.outcome.living) == (3, ["app"])
 
 
-def test_no_state_is_replaced_unless_the_need_for_a_new_base_is_recorded(node, monkeypatch):
+def test_state_is_not_replaced_if_the_request_for_a_base_backup_cannot_be_saved(node, monkeypatch):
     def write(*_):
         raise OSError(errno.ENOSPC, "no space")
 
@@ -283,7 +285,7 @@ def test_no_state_is_replaced_unless_the_need_for_a_new_base_is_recorded(node, m
     assert current_generation(node.layouts[STORAGE]) == 1
 
 
-def test_no_state_is_replaced_unless_all_files_are_kept(node, monkeypatch):
+def test_state_is_not_replaced_if_its_files_cannot_be_set_aside(node, monkeypatch):
     def link(*_):
         raise OSError(errno.EIO, "cannot link")
 
@@ -297,7 +299,7 @@ def test_no_state_is_replaced_unless_all_files_are_kept(node, monkeypatch):
     assert not list((node.folder / KEPT_FOLDER).iterdir())
 
 
-def test_a_pack_without_free_links_is_kept_as_one_copy_for_all_its_forks(node, monkeypatch):
+def test_pack_at_the_hard_link_limit_is_copied_once_for_all_its_forks(node, monkeypatch):
     paths = [node.layouts[STORAGE].pack_paths(key, bytes(32))[0] for key in "abc"]
     for path in paths:
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -53,7 +53,7 @@ def peer(name, **state):
     return Peer(PeerAddress(name, ""), status)
 
 
-async def test_a_finding_from_before_the_rebuild_raises_no_second_alarm(replica):
+async def test_damage_found_before_the_checksum_rebuild_is_not_reported_again(replica):
     recounts = recount.Recounts("a", replica, mock.Mock())
     hashed = await recounts.take_step(Recount(step=Recount.STEP_HASH, index=5))
     verdict = Recount(step=Recount.STEP_REBUILD, index=5, total=hashed.total)
@@ -67,7 +67,7 @@ async def test_a_finding_from_before_the_rebuild_raises_no_second_alarm(replica)
 
 
 @pytest.mark.parametrize("other", [{"index": 4}, {"total": b"other"}], ids=["index", "total"])
-async def test_the_verdict_of_another_recount_ends_no_alarm(replica, other):
+async def test_verdict_of_another_rehash_round_does_not_clear_the_damage(replica, other):
     recounts = recount.Recounts("a", replica, mock.Mock())
     hashed = await recounts.take_step(Recount(step=Recount.STEP_HASH, index=5))
     own = {"step": Recount.STEP_REBUILD, "index": 5, "total": hashed.total}
@@ -83,7 +83,7 @@ async def test_the_verdict_of_another_recount_ends_no_alarm(replica, other):
 @pytest.mark.parametrize(
     ("indexes", "is_recounted"), [((0, 0, 0), True), ((2, 2, 2), True), ((1, 2, 3), False)]
 )
-async def test_a_sound_peer_delays_the_recount_only_while_it_catches_up(
+async def test_healthy_peer_delays_the_rehash_only_while_it_catches_up(
     replica, monkeypatch, indexes, is_recounted
 ):
     now = replica.damaged_at
@@ -99,7 +99,7 @@ async def test_a_sound_peer_delays_the_recount_only_while_it_catches_up(
     assert (recounts.lead.called, replica.lacks_source) == (is_recounted, is_recounted)
 
 
-async def test_a_snapshot_that_a_full_disk_cannot_record_causes_no_restart(replica, monkeypatch):
+async def test_repair_snapshot_is_not_staged_if_a_full_disk_cannot_record_it(replica, monkeypatch):
     monkeypatch.setattr(record, "write_durably", mock.Mock(side_effect=OSError(errno.ENOSPC, "")))
     download = SimpleNamespace(staged=lambda *_: contextlib.nullcontext())
 
@@ -109,7 +109,7 @@ async def test_a_snapshot_that_a_full_disk_cannot_record_causes_no_restart(repli
     assert not replica.damage.is_staged
 
 
-async def test_a_failed_attempt_is_forgotten_when_its_source_turns_out_to_be_damaged(replica):
+async def test_repair_error_is_cleared_if_the_source_turns_out_to_be_damaged(replica):
     replica.damaged_at -= 60
     replica.repair_error = "the snapshot could not be made"
     peers = mock.AsyncMock()
@@ -134,7 +134,7 @@ async def try_repair(replica, monkeypatch, answers, staged=lambda *_: contextlib
 
 
 @pytest.mark.parametrize(("outvoted_by", "serves"), [([], True), (["b", "c"], False)])
-async def test_after_a_failed_repair_an_outvoted_replica_stays_out_of_service(
+async def test_replica_overruled_by_the_majority_stays_out_of_service_after_a_failed_repair(
     replica, monkeypatch, outvoted_by, serves
 ):
     """No lookup would notice its wrong rows, because they match their sums."""
@@ -150,7 +150,7 @@ async def test_after_a_failed_repair_an_outvoted_replica_stays_out_of_service(
 
 
 @pytest.mark.parametrize("has_rival", [False, True])
-async def test_a_repair_gives_way_to_one_that_began_at_the_same_moment(
+async def test_repair_yields_to_a_simultaneous_repair_on_another_replica(
     replica, monkeypatch, has_rival
 ):
     """Two replicas that are out of service at once would leave no majority."""

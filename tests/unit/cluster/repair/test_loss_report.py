@@ -39,5 +39,5 @@ def test_a_loss_names_its_keys_and_repositories(loss, text):
         (Change("fixed", 1, names=["a\x1b[2J"]), "fixed: 1 ('a\\x1b[2J')"),
     ],
 )
-def test_a_fix_names_a_few_of_those_it_affects_without_control_characters(fix, line):
+def test_report_of_a_fix_lists_a_few_affected_names_without_control_characters(fix, line):
     assert [*report_lines([], [fix], PATHS, 2)] == ["its checks find no wrong or lost row", line]

@@ -47,7 +47,7 @@ def node(tmp_path):
         )
 
 
-def test_readers_refuse_it_and_tell_the_core(node):
+def test_readers_refuse_a_state_that_lost_applied_entries_and_report_it(node):
     with (
         contextlib.closing(StateReader(node.layout, node.changes)) as reader,
         contextlib.closing(NonblockingReader(node.layout, node.changes)) as nonblocking,
@@ -77,18 +77,18 @@ def test_an_entry_that_is_applied_while_a_read_begins_raises_no_alarm(node, monk
         assert reader.read(load_position).applied_index == before
 
 
-def test_the_next_generation_may_be_behind_the_last(node):
+def test_applied_index_of_one_state_generation_does_not_carry_over_to_the_next(node):
     assert node.changes.applied_index(1, node.store.generation + 1) == 0
 
 
-def test_the_journal_is_not_cut_beyond_it(node):
+def test_sync_of_a_state_that_lost_applied_entries_is_fatal(node):
     node.go_back()
 
     with pytest.raises(FatalError, match="lost entries"):
         node.store.sync()
 
 
-async def test_a_pass_marks_it_as_damaged(node):
+async def test_scrub_marks_a_state_that_lost_applied_entries_as_damaged(node):
     disk = SimpleNamespace(layouts={1: node.layout}, stores={1: node.store})
     replica = Replica(1, disk, asyncio.Lock(), mock.Mock(), mock.Mock())
     node.go_back()

@@ -35,7 +35,7 @@ def node(tmp_path, monkeypatch):
     return StoppedNode(tmp_path / "node")
 
 
-def test_packs_that_lost_their_rows_come_back_from_their_folders(node):
+def test_lost_pack_rows_are_recreated_from_the_pack_files(node):
     node.storage(pb.EnableTier(tier_id=b"tier"))
     node.push("a", 1)
     node.push("a", 2)
@@ -59,7 +59,7 @@ def test_packs_that_lost_their_rows_come_back_from_their_folders(node):
 
 
 @pytest.mark.parametrize("fault", ["pack", "index", "other index", "removed"])
-def test_a_damaged_or_removed_pack_does_not_come_back(node, fault):
+def test_row_of_a_damaged_or_removed_pack_is_not_recreated(node, fault):
     doubtful, sound = node.push("a", 1), node.push("a", 2)
     if fault == "removed":  # the node stopped before it moved the file away
         merge = replacement([], [], repository_id="a")
@@ -81,7 +81,7 @@ def test_a_damaged_or_removed_pack_does_not_come_back(node, fault):
     assert node.rows(STORAGE, "SELECT digest FROM packs") == {(sound.digest,)}
 
 
-def test_a_pack_gets_no_row_if_none_is_lost(node):
+def test_no_pack_row_is_recreated_unless_the_packs_table_lost_rows(node):
     node.push("a", 1)
     node.pack("a", 2)
     node.apply()
@@ -90,7 +90,7 @@ def test_a_pack_gets_no_row_if_none_is_lost(node):
     assert "packs" not in node.accept()
 
 
-def test_a_repository_that_is_permanently_deleted_gets_no_packs(node):
+def test_pack_rows_of_a_permanently_deleted_repository_are_not_recreated(node):
     node.push("gone", 1, is_deleted=True)
     node.storage(pb.DeleteRepository(repository_id="gone"))
     node.apply()
@@ -127,7 +127,7 @@ def recreate_packs(node, losses, unapplied=()):
     return [fix.row_count for fix in fixes], arrivals
 
 
-def test_only_the_packs_in_a_lost_range_come_back(node):
+def test_only_pack_rows_in_a_lost_key_range_are_recreated(node):
     _, middle, high = sorted(node.push("a", number).digest for number in (1, 2, 3))
     node.push("b", 4)
     node.apply()
@@ -138,7 +138,7 @@ def test_only_the_packs_in_a_lost_range_come_back(node):
     assert (counts, arrivals.keys()) == ([2], {middle, high})
 
 
-def test_a_recreated_pack_looks_only_as_old_as_the_logged_prunes_of_packs_need(node):
+def test_recreated_pack_is_backdated_only_as_far_as_unapplied_prunes_need(node):
     log, pruned, other = node.logs[STORAGE], node.push("a", 1), node.push("b", 2)
     node.apply()
     now_ms = log.entries[-1].time_ms
@@ -168,7 +168,7 @@ def test_a_pack_on_a_bad_block_gets_no_row(node, monkeypatch):
     assert recreate_packs(node, [Loss("packs")]) == ([1], {})
 
 
-def test_a_pack_is_not_given_up_for_an_error_that_is_no_damage(node, monkeypatch):
+def test_enomem_while_reading_a_pack_aborts_instead_of_dropping_the_pack(node, monkeypatch):
     node.push("a", 1)
     node.apply()
     fail_to_read_packs(monkeypatch, errno.ENOMEM)
@@ -262,7 +262,7 @@ def test_repositories_that_lost_their_paths_go_to_lost_and_found_for_admins(node
     assert grants == {("@anyone", "none"), ("@finders", "none")}
 
 
-def test_a_repository_gets_no_path_if_none_is_lost(node):
+def test_no_lost_and_found_path_is_created_unless_the_paths_table_lost_rows(node):
     create(node, "team/app")
     node.push("unfinished", 1)
     node.apply()
@@ -271,7 +271,7 @@ def test_a_repository_gets_no_path_if_none_is_lost(node):
     assert not node.accept()
 
 
-def test_a_repository_whose_path_the_journal_frees_gets_no_other(node):
+def test_repository_released_or_deleted_in_the_journal_gets_no_lost_and_found_path(node):
     create(node, "team/kept", "team/lost")
     node.apply()
     node.directory(pb.ReleasePath(path="team/kept", repository_id="kept"))
@@ -283,7 +283,7 @@ def test_a_repository_whose_path_the_journal_frees_gets_no_other(node):
     assert not node.rows(DIRECTORY, "SELECT path FROM paths")
 
 
-def test_a_lost_repository_takes_no_path_that_another_one_has():
+def test_lost_and_found_path_avoids_an_existing_path():
     with Machine(DIRECTORY) as machine, Machine(DIRECTORY) as damaged:
         machine.apply(pb.ReservePath(path="lost-and-found/app", repository_id="b", group=STORAGE))
         state = machine.connection
@@ -304,7 +304,7 @@ def run_command(node, monkeypatch):
     return CliRunner().invoke(clear_disk_error, words, catch_exceptions=False).stderr
 
 
-def test_losses_and_fixes_name_some_paths_and_a_file_names_all(node, monkeypatch):
+def test_output_lists_some_affected_paths_and_the_report_file_lists_all(node, monkeypatch):
     create(node, *(f"team/r{number:02}" for number in range(25)))
     node.storage(adding(b"file", repository_id="r07"))
     node.apply()
@@ -340,7 +340,7 @@ def test_lost_users_and_the_former_paths_of_repositories_are_named(node, monkeyp
     assert "(lost-and-found/app was probably team/app)" in listed
 
 
-def test_a_lost_row_with_a_malformed_key_may_be_of_any_repository():
+def test_loss_with_a_malformed_key_counts_for_every_repository():
     assert Loss("packs", (7, b""), (7, b"")).touches("a")
     assert not Loss("packs", ("a", None), ("a", None)).touches("b")
     assert Loss("packs", ("a", None), ("a", None)).touches("a", bytes(32))

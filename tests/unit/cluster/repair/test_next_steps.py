@@ -35,6 +35,6 @@ DISPUTED = state(confirmed=True, differs_from=["other"])
         ([STUCK, DAMAGED], "a", Action.WAIT, "a"),
     ],
 )
-def test_the_step_is_the_mildest_that_can_help(states, voters, action, nodes):
+def test_health_advises_the_least_destructive_step_that_can_help(states, voters, action, nodes):
     step = next_step(dict(zip("abcd", states, strict=False)), voters)
     assert step == (action, list(nodes))

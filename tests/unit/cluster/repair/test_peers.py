@@ -7,7 +7,7 @@ from support.state.watched_nodes import in_virtual_time
 
 
 @in_virtual_time
-async def test_only_the_answers_of_this_cluster_count(network):
+async def test_answers_from_another_cluster_are_ignored(network):
     network.report("b")
     network.report("c").cluster_id = "another"
 

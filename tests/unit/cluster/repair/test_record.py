@@ -17,12 +17,12 @@ def layout(tmp_path):
     return GroupLayout(tmp_path, 1)
 
 
-def test_a_record_on_a_bad_block_counts_as_empty(layout):
+def test_damage_record_on_a_bad_block_counts_as_empty(layout):
     with mock.patch.object(Path, "read_bytes", side_effect=OSError(errno.EIO, "")):
         assert record.read_record(layout) == record.DamageRecord()
 
 
-def test_a_record_that_may_not_be_read_does_not_count_as_empty(layout):
+def test_permission_error_on_the_damage_record_is_raised(layout):
     """An outvoted state would serve again."""
     denied = mock.patch.object(Path, "read_bytes", side_effect=OSError(errno.EACCES, ""))
     with denied, pytest.raises(PermissionError):
@@ -49,7 +49,7 @@ def test_a_state_goes_out_of_service_on_a_disk_without_free_inodes(layout):
     assert current_generation(layout) == 1
 
 
-def test_a_failed_disk_is_not_taken_for_one_without_inodes(layout):
+def test_eio_while_marking_a_state_out_of_service_is_raised(layout):
     failing = mock.patch.object(Path, "touch", side_effect=OSError(errno.EIO, "bad"))
     with failing, pytest.raises(OSError, match="bad"):
         record.set_in_service(layout, False)

@@ -45,7 +45,7 @@ UNCHECKED = (None, False, True)
 
 
 @in_virtual_time
-async def test_a_false_alarm_on_all_voters_ends_with_new_sums(voters):
+async def test_false_alarm_on_all_voters_ends_with_rebuilt_checksums(voters):
     await raise_alarm(*voters)
 
     await recount(voters[0])
@@ -69,7 +69,7 @@ async def test_a_voter_that_is_behind_is_compared_at_the_same_index_and_stays_be
 
 
 @in_virtual_time
-async def test_real_damage_is_not_covered_by_new_sums(voters):
+async def test_real_damage_is_not_hidden_by_rebuilding_checksums(voters):
     await raise_alarm(voters[0])
 
     await recount(voters[0])
@@ -79,7 +79,9 @@ async def test_real_damage_is_not_covered_by_new_sums(voters):
 
 @pytest.mark.parametrize("third", ["older release", "repairing", "other rows"])
 @in_virtual_time
-async def test_a_mere_majority_serves_its_rows_but_stays_damaged(voters, network, third):
+async def test_checksums_are_suspended_not_rebuilt_if_only_a_majority_has_equal_rows(
+    voters, network, third
+):
     a, _, c = voters
     await raise_alarm(*voters)
     if third == "older release":
@@ -95,14 +97,14 @@ async def test_a_mere_majority_serves_its_rows_but_stays_damaged(voters, network
 
 
 @in_virtual_time
-async def test_a_release_without_recounts_gives_no_answer(node, network):
+async def test_peer_of_an_older_release_gives_no_answer_to_a_rehash_request(node, network):
     network.report("b")
     [older] = await node.peers.ask()
     assert await node.peers.recount(older, Recount(step=Recount.STEP_HALT), 1) is None
 
 
 @in_virtual_time
-async def test_a_second_false_alarm_turns_the_checks_off_where_it_occurred(voters):
+async def test_second_false_alarm_disables_checksums_only_on_the_affected_replica(voters):
     a, b, _ = voters
     for alarmed in (a, a, b):
         await alarmed.mark_damaged()
@@ -118,7 +120,9 @@ async def conclude(node, verdict):
 
 @pytest.mark.parametrize("trust", [None, Trust.SUSPENDED])
 @in_virtual_time
-async def test_a_suspension_does_not_retry_an_apply_that_failed_without_checks(node, trust):
+async def test_suspending_checksums_does_not_retry_an_apply_that_failed_for_another_reason(
+    node, trust
+):
     """Its failure was not due to the sums."""
     if trust is None:
         node.store.drop_sums()
@@ -132,7 +136,7 @@ async def test_a_suspension_does_not_retry_an_apply_that_failed_without_checks(n
 
 
 @in_virtual_time
-async def test_apply_continues_if_the_leader_of_the_recount_dies(node):
+async def test_apply_resumes_if_the_coordinator_of_the_rehash_dies(node):
     halted = await node.recounts.take_step(Recount(step=Recount.STEP_HALT))
     assert (halted.index, node.apply.halts) == (APPLIED, {"recount"})
 
@@ -141,7 +145,7 @@ async def test_apply_continues_if_the_leader_of_the_recount_dies(node):
 
 
 @in_virtual_time
-async def test_the_timeout_of_an_earlier_recount_does_not_end_the_halt_of_the_next(node):
+async def test_timeout_of_an_earlier_rehash_does_not_resume_apply_during_the_next(node):
     for _ in range(2):
         await node.recounts.take_step(Recount(step=Recount.STEP_HALT))
         await asyncio.sleep(8)

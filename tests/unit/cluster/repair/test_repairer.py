@@ -41,7 +41,7 @@ def steps(node):
 
 
 @in_virtual_time
-async def test_a_repair_stages_one_snapshot_that_is_not_behind_and_restarts(node, network, steps):
+async def test_repair_downloads_one_up_to_date_snapshot_and_restarts_the_node(node, network, steps):
     network.report("b", applied_index=APPLIED - 1)
     network.report("c")
     await node.mark_damaged()
@@ -54,7 +54,7 @@ async def test_a_repair_stages_one_snapshot_that_is_not_behind_and_restarts(node
 
 
 @in_virtual_time
-async def test_each_source_is_tried_in_turn_and_the_others_supply_missing_packs(
+async def test_snapshot_sources_are_tried_in_turn_with_other_peers_as_pack_sources(
     node, network, steps
 ):
     network.report("b")
@@ -69,7 +69,9 @@ async def test_each_source_is_tried_in_turn_and_the_others_supply_missing_packs(
 
 
 @in_virtual_time
-async def test_the_others_get_a_few_seconds_to_notice_the_same_false_alarm(node, network, steps):
+async def test_repair_waits_a_few_seconds_for_peers_to_report_the_same_false_alarm(
+    node, network, steps
+):
     network.report("b")
     await node.mark_damaged()
 
@@ -80,7 +82,7 @@ async def test_the_others_get_a_few_seconds_to_notice_the_same_false_alarm(node,
 
 
 @in_virtual_time
-async def test_no_repair_begins_during_a_recount_or_after_it_has_ended_the_alarm(
+async def test_no_repair_begins_during_a_rehash_or_after_it_has_cleared_the_damage(
     node, network, steps
 ):
     network.report("b")
@@ -95,7 +97,9 @@ async def test_no_repair_begins_during_a_recount_or_after_it_has_ended_the_alarm
 
 
 @in_virtual_time
-async def test_a_repair_is_abandoned_if_the_alarm_ends_at_its_last_moment(node, network, steps):
+async def test_repair_is_abandoned_if_the_damage_is_cleared_just_before_the_download(
+    node, network, steps
+):
     network.report("b")
     node.downloads.cancel = lambda group: node.replica.mark_intact()
     await node.mark_damaged()
@@ -107,7 +111,9 @@ async def test_a_repair_is_abandoned_if_the_alarm_ends_at_its_last_moment(node, 
 
 
 @in_virtual_time
-async def test_a_replica_waits_in_service_for_a_source_that_catches_up(node, network, steps):
+async def test_damaged_replica_keeps_serving_while_its_repair_source_catches_up(
+    node, network, steps
+):
     network.report("b", applied_index=APPLIED - 1)
     await node.mark_damaged()
 
@@ -132,9 +138,7 @@ async def test_recurring_damage_stops_no_node_while_another_member_is_being_repa
 
 
 @in_virtual_time
-async def test_failed_repairs_are_retried_ever_more_rarely_until_another_source_appears(
-    node, network, steps
-):
+async def test_failed_repairs_back_off_until_another_source_appears(node, network, steps):
     network.report("b")
     node.downloads.failing = "b"
     await node.mark_damaged()
@@ -186,7 +190,7 @@ async def test_recurring_damage_is_repaired_after_a_week_or_if_the_node_is_neede
 
 
 @in_virtual_time
-async def test_a_recent_repair_alone_stops_no_node(node, network):
+async def test_recent_repair_without_new_damage_does_not_stop_the_node(node, network):
     network.report("b")
     network.report("c")
     repaired(node, days_ago=1)
@@ -209,7 +213,7 @@ async def test_a_recent_repair_alone_stops_no_node(node, network):
     ],
 )
 @in_virtual_time
-async def test_the_first_damaged_member_leads_a_recount_if_a_majority_can_take_part(
+async def test_first_damaged_member_coordinates_a_rehash_if_a_majority_can_take_part(
     make_node, network, others, voters, recounts
 ):
     node = make_node("b")
@@ -229,9 +233,7 @@ async def test_the_first_damaged_member_leads_a_recount_if_a_majority_can_take_p
 
 
 @in_virtual_time
-async def test_recounts_are_repeated_ever_more_rarely_until_another_member_answers(
-    node, network, steps
-):
+async def test_rehash_rounds_back_off_until_another_member_answers(node, network, steps):
     network.report("b", damage="rows")
     await node.mark_damaged()
 

@@ -14,7 +14,7 @@ from quorepo.storage.errors import DamagedState
 
 
 @pytest.mark.parametrize("origin", [None, *Origin])
-def test_the_report_says_where_the_rows_came_from(node, origin):
+def test_report_says_whether_the_state_was_copied_or_accepted_by_the_operator(node, origin):
     node.replace_state(origin)
 
     report = node.replica.describe(all_totals=False)
@@ -22,7 +22,7 @@ def test_the_report_says_where_the_rows_came_from(node, origin):
     assert (report.copied, report.accepted) == (origin is Origin.COPIED, origin is Origin.ACCEPTED)
 
 
-def test_a_state_without_sums_is_not_reported_as_confirmed(node):
+def test_state_without_checksums_is_not_reported_as_confirmed(node):
     before = node.replica.describe(all_totals=False)
     node.store.drop_sums()
     after = node.replica.describe(all_totals=False)
@@ -31,7 +31,7 @@ def test_a_state_without_sums_is_not_reported_as_confirmed(node):
     assert (after.sums_version, after.confirmed) == (0, False)
 
 
-def test_a_regular_report_has_the_newest_totals_and_one_that_all_replicas_have(node):
+def test_routine_report_has_the_newest_checksums_and_one_at_a_common_index(node):
     while len(node.log.entries) < 256:
         node.log.noop()
     node.store.apply_batch(node.log.entries[APPLIED:], RecordingFiles())
@@ -42,18 +42,18 @@ def test_a_regular_report_has_the_newest_totals_and_one_that_all_replicas_have(n
     assert node.replica.describe(all_totals=True).totals == dict(node.store.totals())
 
 
-def test_no_totals_are_reported_during_a_recount(node):
+def test_no_checksums_are_reported_during_a_rehash(node):
     node.replica.recounts_until = CLOCK.monotonic() + 30
     assert not node.replica.describe(all_totals=True).totals
 
 
-def test_a_learner_is_no_voter(node):
+def test_learner_is_not_listed_among_the_voters(node):
     node.raft.configuration = configuration("ab", learners="c")
     assert node.replica.voters() == {"a", "b"}
 
 
 @in_virtual_time
-async def test_a_replica_is_reluctant_to_lead_while_it_is_damaged(node):
+async def test_damaged_replica_avoids_leadership(node):
     await node.mark_damaged()
     assert node.raft.elections.is_reluctant
 
@@ -68,7 +68,7 @@ async def test_a_replica_that_fails_its_own_check_continues_to_serve(node):
 
 
 @in_virtual_time
-async def test_an_outvoted_replica_neither_applies_nor_reads_until_it_is_sound(node):
+async def test_replica_that_the_majority_contradicts_neither_applies_nor_reads_until_cleared(node):
     await node.mark_damaged(["b", "c"])
     assert node.apply.halts
     with pytest.raises(DamagedState):
@@ -80,7 +80,7 @@ async def test_an_outvoted_replica_neither_applies_nor_reads_until_it_is_sound(n
 
 
 @in_virtual_time
-async def test_a_later_finding_does_not_replace_the_verdict_of_a_majority(node):
+async def test_later_local_damage_does_not_overwrite_the_record_of_a_majority_mismatch(node):
     await node.mark_damaged(["b", "c"])
     await node.mark_damaged()
     assert read_record(node.layout).damage.outvoted_by == ["b", "c"]
@@ -96,7 +96,7 @@ HINDRANCES = {
 
 @pytest.mark.parametrize("hindrance", HINDRANCES)
 @in_virtual_time
-async def test_a_check_that_passes_changes_nothing_during_a_repair_or_a_recount(node, hindrance):
+async def test_passing_check_does_not_clear_damage_during_a_repair_or_rehash(node, hindrance):
     await node.mark_damaged()
     HINDRANCES[hindrance](node.replica)
 
@@ -107,7 +107,7 @@ async def test_a_check_that_passes_changes_nothing_during_a_repair_or_a_recount(
 
 
 @in_virtual_time
-async def test_a_check_from_before_the_present_damage_does_not_end_it(node):
+async def test_check_that_began_before_the_damage_does_not_clear_it(node):
     epoch = node.replica.epoch
     await node.replica.mark_intact()
     await node.mark_damaged()
@@ -118,14 +118,14 @@ async def test_a_check_from_before_the_present_damage_does_not_end_it(node):
 
 
 @in_virtual_time
-async def test_a_sound_state_stays_confirmed_when_it_passes(node):
+async def test_undamaged_state_stays_confirmed_after_a_passing_check(node):
     await node.replica.clear_damage_after_check(node.replica.epoch)
     assert (node.store.trust, node.replica.record.repair) == (Trust.CONFIRMED, None)
 
 
 @pytest.mark.parametrize("hindrance", ["repair", "recount"])
 @in_virtual_time
-async def test_damage_stays_if_a_repair_or_a_recount_begins_just_as_a_check_passes(node, hindrance):
+async def test_damage_stays_if_a_repair_or_rehash_begins_just_as_a_check_passes(node, hindrance):
     async def begin():
         HINDRANCES[hindrance](node.replica)
 
@@ -136,7 +136,7 @@ async def test_damage_stays_if_a_repair_or_a_recount_begins_just_as_a_check_pass
 
 
 @in_virtual_time
-async def test_an_alarm_that_is_withdrawn_just_as_a_check_passes_counts_as_no_repair(node):
+async def test_damage_cleared_just_as_a_check_passes_is_not_recorded_as_a_repair(node):
     replica = node.replica
     await node.mark_damaged()
 
@@ -146,7 +146,9 @@ async def test_an_alarm_that_is_withdrawn_just_as_a_check_passes_counts_as_no_re
 
 
 @in_virtual_time
-async def test_damage_stays_if_a_full_disk_keeps_the_state_confirmed(node, monkeypatch):
+async def test_damage_is_not_cleared_if_a_full_disk_prevents_marking_the_state_unconfirmed(
+    node, monkeypatch
+):
     """Otherwise it would repair others before the voters have compared it again."""
     monkeypatch.setattr(node.store, "set_trust", lambda trust: None)
     await node.mark_damaged()

@@ -74,7 +74,7 @@ def test_a_wrong_schema_or_format_is_refused_instead_of_losing_whole_tables(smal
 
 
 @pytest.mark.parametrize("script", ["DROP TABLE tier", "INSERT INTO access_unused VALUES (1)"])
-def test_damage_to_a_table_of_a_later_format_loses_and_invents_nothing(small, script):
+def test_damage_to_a_table_of_a_later_format_gives_no_loss_and_no_rows(small, script):
     assert salvaged(changed(small, script), "SELECT * FROM access_unused") == ([], [])
 
 
@@ -87,7 +87,7 @@ def test_damage_to_a_table_of_a_later_format_loses_and_invents_nothing(small, sc
         ("'b', 'd'", [(("b",), ("c",)), (("d",), ("e",))]),
     ],
 )
-def test_only_adjacent_failing_ranges_are_one_loss(small, lost, expected):
+def test_only_adjacent_damaged_key_ranges_are_merged_into_one_loss(small, lost, expected):
     content = changed(small, f"DELETE FROM paths WHERE path IN ({lost})")
 
     assert spans(content) == [("paths", *keys) for keys in expected]
@@ -103,17 +103,17 @@ def test_only_adjacent_failing_ranges_are_one_loss(small, lost, expected):
     ],
     ids=["no range", "no first range", "a key of the wrong type", "a key twice"],
 )
-def test_with_malformed_ranges_the_whole_table_is_suspect(small, script):
+def test_malformed_checksum_ranges_make_the_whole_table_suspect(small, script):
     assert spans(changed(small, f"{LOSE_B}; {script}")) == [("paths", (), ())]
 
 
-def test_without_the_table_of_ranges_each_table_is_suspect(small):
+def test_missing_checksum_table_makes_every_table_suspect(small):
     found = spans(changed(small, f"{LOSE_B}; DROP TABLE local_sums"))
 
     assert {("paths", (), ()), ("users", (), ())} <= {*found}
 
 
-def test_the_ranges_find_a_loss_without_their_total(small):
+def test_range_checksums_locate_a_loss_even_without_the_total_checksum(small):
     content = changed(small, f"{LOSE_B}; DELETE FROM local_sums_head")
 
     assert spans(content) == [("paths", ("b",), ("c",))]
@@ -123,19 +123,19 @@ def test_the_ranges_find_a_loss_without_their_total(small):
     "script",
     [NO_SUMS, EXPIRED_SUMS, "DELETE FROM local_sums_head", f"DELETE FROM local_sums {OF_B}"],
 )
-def test_missing_sums_alone_are_no_loss(small, script):
+def test_missing_checksums_alone_are_not_reported_as_a_loss(small, script):
     assert spans(changed(small, script)) == []
 
 
 @pytest.mark.parametrize(("index", "losses"), [(0, []), (1, [Loss(ANY_TABLE)])])
-def test_a_total_that_no_range_explains_is_a_loss_unless_it_is_older(small, index, losses):
+def test_wrong_total_checksum_is_a_loss_unless_it_is_from_an_older_index(small, index, losses):
     script = f"UPDATE local_sums_head SET total = zeroblob(8), applied_index = {index}"
 
     assert salvaged(changed(small, script))[0] == losses
 
 
 @pytest.mark.parametrize("value", ["x'00'", "7"])
-def test_a_malformed_sum_fails_its_range_without_a_size(small, value):
+def test_malformed_checksum_reports_its_range_as_lost_with_no_expected_size(small, value):
     lax = "PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'STRICT,', '')"
     script = f"{LOSE_B}; UPDATE local_sums SET sum = {value} {OF_B}"
 
@@ -155,7 +155,7 @@ def without_a_page(content):
 
 
 @pytest.mark.parametrize("script", ["", NO_SUMS], ids=["sums", "no sums"])
-def test_an_unreadable_page_costs_only_its_own_rows(large, script):
+def test_unreadable_page_loses_only_its_own_rows(large, script):
     content, lost = without_a_page(changed(large, f"{script}; VACUUM"))
 
     [loss], names = salvaged(content, "SELECT name FROM refs")
@@ -171,7 +171,9 @@ def test_an_unreadable_page_costs_only_its_own_rows(large, script):
     [(0, -2, 0x01), (0, 0, 0x80), (-1, 0, 0xE0)],
     ids=["has the wrong type", "leads past the last row", "leads back to its own row"],
 )
-def test_a_damaged_key_ends_only_one_of_the_searches_around_a_page(large, row, offset, bits):
+def test_rows_on_one_side_of_a_lost_page_are_saved_despite_a_damaged_key_on_the_other(
+    large, row, offset, bits
+):
     content, lost = without_a_page(changed(large, f"{NO_SUMS}; VACUUM"))
     content[content.rindex(b"r" + NAMES[row]) + offset] ^= bits
 

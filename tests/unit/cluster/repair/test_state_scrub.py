@@ -39,7 +39,7 @@ def spoil_index(store):
     )
 
 
-async def test_each_pass_over_the_directory_checks_its_local_indexes(tmp_path, monkeypatch):
+async def test_each_scrub_of_the_directory_group_checks_its_local_indexes(tmp_path, monkeypatch):
     layout = GroupLayout(tmp_path, 0)
     layout.create()
     not_due = SimpleNamespace(start_delay_s=0, is_due=lambda: False)
@@ -59,7 +59,7 @@ async def test_each_pass_over_the_directory_checks_its_local_indexes(tmp_path, m
     assert "local_lost" in replica.damage.finding
 
 
-async def test_a_pass_notices_old_rows_that_match_their_old_sums(tmp_path):
+async def test_scrub_detects_stale_rows_that_match_their_stale_checksums(tmp_path):
     layout, log = GroupLayout(tmp_path, 1), Log()
     layout.create()
     first, second = (log.command(transaction(update("refs/tags/a", n + 1, n))) for n in (0, 1))
@@ -107,7 +107,7 @@ async def start(replica):
         task.cancel()
 
 
-async def test_a_state_that_passes_again_is_unconfirmed_and_keeps_its_warning(marked):
+async def test_damaged_state_that_passes_a_later_scrub_is_unconfirmed_and_keeps_its_warning(marked):
     heal(marked)
 
     await start(marked)
@@ -119,7 +119,7 @@ async def test_a_state_that_passes_again_is_unconfirmed_and_keeps_its_warning(ma
 
 
 @pytest.mark.parametrize("why", ["still wrong", "new sums", "outvoted", "apply", "behind"])
-async def test_other_states_stay_damaged(marked, why):
+async def test_scrub_clears_no_damage_if_the_state_is_still_wrong_or_cannot_be_trusted(marked, why):
     if why == "new sums":  # as after a rollback to a release without them
         marked.store.rebuild_sums(Trust.UNCONFIRMED)
     elif why != "still wrong":
@@ -142,7 +142,7 @@ async def run_pass(node, *, is_urgent=True):
 
 
 @in_virtual_time
-async def test_sound_rows_do_not_end_damage_of_the_structure(node):
+async def test_valid_rows_do_not_clear_damage_to_an_index(node):
     spoil_index(node.store)
     await node.mark_damaged()
 
@@ -152,20 +152,20 @@ async def test_sound_rows_do_not_end_damage_of_the_structure(node):
 
 
 @in_virtual_time
-async def test_a_pass_does_not_end_damage_that_was_found_after_it_began(node):
+async def test_scrub_does_not_clear_damage_found_after_it_began(node):
     await asyncio.gather(run_pass(node), node.mark_damaged())
     assert node.replica.damage is not None
 
 
 @in_virtual_time
-async def test_a_pass_notices_a_changed_schema(node):
+async def test_scrub_detects_a_changed_schema(node):
     node.store._connection.execute("CREATE VIEW extra AS SELECT 1")
     await run_pass(node)
     assert "schema" in node.replica.damage.finding
 
 
 @in_virtual_time
-async def test_a_state_without_sums_passes(node):
+async def test_state_without_checksums_passes_the_scrub(node):
     node.store.drop_sums()
     await run_pass(node)
     assert node.replica.damage is None
@@ -173,7 +173,7 @@ async def test_a_state_without_sums_passes(node):
 
 @pytest.mark.parametrize("is_urgent", [False, True])
 @in_virtual_time
-async def test_a_long_pass_reaches_the_damage_and_rests_on_the_way_unless_it_is_urgent(
+async def test_long_scrub_finds_the_damage_and_is_throttled_unless_urgent(
     node, monkeypatch, is_urgent
 ):
     cpu_s = itertools.count(step=0.2)
@@ -243,7 +243,7 @@ def sqlite_error(code):
     ],
 )
 @in_virtual_time
-async def test_a_pass_starts_again_if_the_state_was_busy_or_was_replaced(
+async def test_scrub_starts_again_if_the_state_was_busy_or_replaced(
     node, monkeypatch, error, is_replaced
 ):
     def meanwhile():
@@ -259,7 +259,7 @@ async def test_a_pass_starts_again_if_the_state_was_busy_or_was_replaced(
 
 
 @in_virtual_time
-async def test_a_state_that_a_regular_pass_cannot_open_is_fatal(node, monkeypatch):
+async def test_state_that_a_scheduled_scrub_cannot_open_is_fatal(node, monkeypatch):
     fail_first_connection(monkeypatch, sqlite_error(sqlite3.SQLITE_CANTOPEN))
     with pytest.raises(FatalError):
         await scrub.StateScrub(node.replica, DAY_S).run()
@@ -270,7 +270,7 @@ async def test_a_state_that_a_regular_pass_cannot_open_is_fatal(node, monkeypatc
     [(True, False, True), (False, False, False), (True, True, False)],
 )
 @in_virtual_time
-async def test_a_suspicion_starts_a_check_unless_the_damage_is_known(
+async def test_readers_damage_report_starts_a_scrub_unless_the_damage_is_known(
     node, is_suspect, is_damaged, is_checked
 ):
     passes = scrub.StateScrub(node.replica, 0)
@@ -287,7 +287,7 @@ async def test_a_suspicion_starts_a_check_unless_the_damage_is_known(
 
 
 @in_virtual_time
-async def test_the_loss_of_the_file_that_names_the_state_is_fatal(node):
+async def test_missing_current_file_is_fatal(node):
     node.layout.state_name.unlink()
     with pytest.raises(FatalError, match="CURRENT is missing"):
         await scrub.StateScrub(node.replica, 0).watch_suspects()

@@ -131,7 +131,7 @@ async def test_an_unusable_snapshot_replaces_nothing(tmp_path, fault):
     assert read_record(layout) == DamageRecord(Damage(1, "rows"))
 
 
-def test_a_snapshot_that_the_record_does_not_name_replaces_nothing(tmp_path):
+def test_snapshot_not_staged_by_a_repair_is_not_installed(tmp_path):
     """It may be left from catching up, and so come from an unconfirmed state."""
     layout = damaged(tmp_path, 7)
     save_record(layout, DamageRecord(Damage(1, "rows")))
@@ -142,7 +142,7 @@ def test_a_snapshot_that_the_record_does_not_name_replaces_nothing(tmp_path):
     assert read_record(layout) == DamageRecord(Damage(1, "rows"))
 
 
-def test_damage_ends_without_a_repair_if_the_state_was_replaced_in_another_way(tmp_path):
+def test_damage_record_is_cleared_if_the_state_was_replaced_outside_a_repair(tmp_path):
     layout, store = replica(tmp_path, history(10)[:1])
     with contextlib.closing(store):
         store.copy_to(tmp_path / "restored")
@@ -188,7 +188,7 @@ async def test_an_interrupted_switch_is_finished_by_the_next_start(tmp_path, poi
     assert read_record(layout).repair.damage.finding == "rows"
 
 
-async def test_an_outvoted_replica_starts_no_raft(tmp_path):
+async def test_replica_that_the_majority_contradicted_refuses_to_start(tmp_path):
     layout = damaged(tmp_path, 7)
     save_record(layout, DamageRecord(Damage(1, "rows", outvoted_by=["n2", "n3"])))
     with pytest.raises(UnusableState):
@@ -203,7 +203,9 @@ async def test_an_outvoted_replica_starts_no_raft(tmp_path):
         ("UPDATE refs SET oid = x'ab'", [("main", "ab", 5), ("quiet", "ab", 1)]),
     ],
 )
-def test_the_refs_that_differed_at_the_same_index_are_logged(tmp_path, caplog, statement, expected):
+def test_repair_logs_the_refs_that_differ_between_the_damaged_state_and_the_snapshot(
+    tmp_path, caplog, statement, expected
+):
     layout = damaged(tmp_path, 7)
     with contextlib.closing(sqlite3.connect(state_path(layout, 1), isolation_level=None)) as state:
         state.execute(statement)
@@ -234,7 +236,7 @@ async def test_the_replaced_state_is_kept_for_a_week(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("erasure", [log_pb2.PurgeRepository, log_pb2.EndRetention])
-async def test_the_replaced_state_goes_with_the_next_purge_or_erasure(
+async def test_replaced_state_is_deleted_at_the_next_purge_or_erasure(
     tmp_path, monkeypatch, erasure
 ):
     layout, log = damaged(tmp_path, 7), Log()
@@ -257,7 +259,9 @@ async def test_the_replaced_state_goes_with_the_next_purge_or_erasure(
     assert (bodies, kept_folder(layout).exists()) == ([], False)
 
 
-async def test_the_replaced_state_goes_if_a_purge_went_on_after_it(tmp_path, monkeypatch):
+async def test_replaced_state_is_deleted_if_a_purge_continued_after_the_damage(
+    tmp_path, monkeypatch
+):
     layout, log = damaged(tmp_path, 7), Log()
     finish_repair(layout)
     log.entries = history(10)[:7]
@@ -285,7 +289,7 @@ async def test_the_replaced_state_goes_if_a_purge_went_on_after_it(tmp_path, mon
     assert not kept_folder(layout).exists()
 
 
-def test_a_flipped_bit_invents_no_record(tmp_path):
+def test_bit_flip_in_the_damage_record_gives_the_same_or_an_empty_record(tmp_path):
     layout = damaged(tmp_path, 7)
     file, saved = layout.state_dir / "damage.json", read_record(layout)
     content = file.read_bytes()
@@ -296,7 +300,7 @@ def test_a_flipped_bit_invents_no_record(tmp_path):
         assert read_record(layout) in (saved, DamageRecord())
 
 
-def test_a_snapshot_counts_as_a_copy_until_it_is_confirmed_also_after_a_restart(tmp_path):
+def test_installed_snapshot_is_marked_as_copied_until_confirmed_even_across_restarts(tmp_path):
     layout = damaged(tmp_path, 6)
     finish_repair(layout)
 

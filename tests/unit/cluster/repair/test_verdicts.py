@@ -40,7 +40,9 @@ def peer(name, voters=THREE, version="1", phase="serving", **state):
         ({"b": {6: b"x"}}, "b", False, "b"),  # a learner against the only voter
     ],
 )
-def test_only_a_majority_of_all_voters_decides(peers, voters, is_confirmed, outvoted_by):
+def test_state_is_confirmed_or_overruled_only_by_a_majority_of_all_voters(
+    peers, voters, is_confirmed, outvoted_by
+):
     states = {
         name: CoreState(sums_version=SUMS_VERSION, totals=totals)
         for name, totals in {"a": OWN, **peers}.items()
@@ -82,7 +84,9 @@ def state(words):
         (("x accepted", "y damage", "y damage", "y confirmed"), "open"),  # the last is a learner
     ],
 )
-def test_a_copy_is_no_witness_and_only_the_operator_overrules_damaged_voters(reports, expected):
+def test_copied_state_has_no_vote_and_only_an_accepted_state_overrules_damaged_voters(
+    reports, expected
+):
     found = compare("a", dict(zip("abcd", map(state, reports), strict=False)), set(THREE))
 
     verdicts = {
@@ -93,13 +97,13 @@ def test_a_copy_is_no_witness_and_only_the_operator_overrules_damaged_voters(rep
     assert ([name for name, holds in verdicts.items() if holds] or ["open"]) == [expected]
 
 
-def test_totals_of_another_version_of_the_sums_are_not_compared():
+def test_checksums_of_another_version_are_not_compared():
     other = CoreState(sums_version=SUMS_VERSION + 1, totals={6: b"y"})
     found = compare("a", {"a": state("x"), "b": other, "c": other}, set(THREE))
     assert (found.outvoted_by, found.opponents) == ([], [])
 
 
-def test_a_state_without_totals_waits_for_no_common_index():
+def test_state_without_checksums_does_not_wait_for_a_comparison():
     found = compare("a", {"a": CoreState(), "b": state("y")}, set(THREE))
     assert found.uncompared == []
 
@@ -119,11 +123,11 @@ def test_a_peers_report_on_one_group_says_nothing_about_another():
         ({"a": b"x", "learner": b"x"}, "a", {}),
     ],
 )
-def test_failing_sums_are_rebuilt_only_if_all_voters_have_equal_rows(totals, voters, expected):
+def test_failing_checksums_are_rebuilt_only_if_all_voters_have_equal_rows(totals, voters, expected):
     assert verdicts(totals, set(voters)) == expected
 
 
-def test_only_a_confirmed_and_undisputed_peer_is_a_source():
+def test_only_a_confirmed_and_undisputed_peer_is_a_repair_source():
     peers = [
         peer("behind", applied_index=1),
         peer("ahead", applied_index=2),

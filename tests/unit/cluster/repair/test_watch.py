@@ -53,7 +53,7 @@ async def test_a_failure_of_apply_leads_to_a_repair(node, network, watch, restar
 
 
 @in_virtual_time
-async def test_the_regular_statuses_lead_to_a_confirmation(node, network, watch, heard):
+async def test_matching_checksums_in_status_reports_confirm_a_state(node, network, watch, heard):
     node.store.set_trust(Trust.UNCONFIRMED)
     network.report("b", totals=dict(node.store.totals()))
     heard += await node.peers.ask()
@@ -65,7 +65,7 @@ async def test_the_regular_statuses_lead_to_a_confirmation(node, network, watch,
 
 
 @in_virtual_time
-async def test_a_state_is_in_doubt_while_it_is_disputed_or_damaged(node, watch):
+async def test_state_is_in_doubt_while_it_is_damaged_or_differs_from_a_peer(node, watch):
     assert not watch.is_in_doubt(1)
 
     node.replica.differs_from = ["b"]
@@ -106,14 +106,14 @@ async def test_a_damaged_state_admits_only_commands_that_would_not_stop_apply(no
 
 
 @in_virtual_time
-async def test_a_sound_state_does_not_apply_each_command_twice(node, watch):
+async def test_undamaged_state_admits_commands_without_a_trial_apply(node, watch):
     with mock.patch.object(node.store, "try_entries") as trial:
         await watch.admit(1, encode(PUSH))
     assert not trial.called
 
 
 @in_virtual_time
-async def test_a_recount_reaches_only_the_groups_of_this_node(watch):
+async def test_rehash_request_for_an_unknown_group_gets_not_found(watch):
     assert (await watch.recount(Recount(group=1, step=Recount.STEP_HALT))).index == APPLIED
     with pytest.raises(NotFound):
         await watch.recount(Recount(group=7, step=Recount.STEP_HALT))
@@ -123,7 +123,7 @@ async def test_a_recount_reaches_only_the_groups_of_this_node(watch):
     ("catches_up_s", "uncompared", "waited_s_max"), [(1, set(), 2), (60, {"b"}, 6)]
 )
 @in_virtual_time
-async def test_a_comparison_waits_a_few_seconds_for_a_common_index(
+async def test_comparison_waits_a_few_seconds_for_peers_to_reach_a_common_index(
     node, network, watch, catches_up_s, uncompared, waited_s_max
 ):
     totals = dict(node.store.totals())
@@ -142,7 +142,9 @@ def verification(watch):
 
 
 @in_virtual_time
-async def test_a_verification_runs_until_its_comparison_has_ended(network, watch):
+async def test_cluster_verify_reports_running_until_the_comparison_with_peers_has_ended(
+    network, watch
+):
     network.report("b", totals={99: b"ahead"})
     assert not verification(watch).running
 
@@ -159,7 +161,9 @@ async def test_a_verification_runs_until_its_comparison_has_ended(network, watch
 
 @pytest.mark.parametrize(("fault", "words"), [("damage", "table refs"), ("dispute", "those of b")])
 @in_virtual_time
-async def test_a_verification_reports_damage_and_disputes(node, network, watch, fault, words):
+async def test_verification_reports_damage_and_checksum_mismatches(
+    node, network, watch, fault, words
+):
     if fault == "damage":
         node.spoil_refs()
     else:
@@ -175,7 +179,7 @@ async def test_a_verification_reports_damage_and_disputes(node, network, watch, 
 
 
 @in_virtual_time
-async def test_a_kept_state_is_deleted_if_its_record_is_lost(node, watch):
+async def test_replaced_state_file_is_deleted_if_its_repair_record_is_lost(node, watch):
     keep_state(node.layout, node.store.generation)
 
     await watch.work()["expire state 1"]()
@@ -184,6 +188,6 @@ async def test_a_kept_state_is_deleted_if_its_record_is_lost(node, watch):
 
 
 @in_virtual_time
-async def test_nothing_is_polled_for_a_kept_state_that_is_gone(node, watch):
+async def test_expiry_task_ends_at_once_if_the_replaced_state_file_is_gone(node, watch):
     node.replica.record.repair = Repair(time.time_ns() // 1_000_000, Damage(0, "rows"))
     await asyncio.wait_for(watch.work()["expire state 1"](), 1)

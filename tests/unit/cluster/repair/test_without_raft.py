@@ -76,7 +76,7 @@ def node(tmp_path, network, monkeypatch):
 
 
 @in_virtual_time
-async def test_it_waits_for_a_sound_state_that_its_journal_can_continue(node, network):
+async def test_repair_waits_for_a_snapshot_that_the_local_journal_can_continue(node, network):
     network.report("b", applied_index=FIRST_INDEX - 1)
     repair = asyncio.create_task(node.run())
     await asyncio.sleep(3)
@@ -104,7 +104,9 @@ async def test_a_failed_download_is_reported_and_retried(node, network):
 
 
 @in_virtual_time
-async def test_an_outvoted_state_is_replaced_only_from_the_majority(node, network):
+async def test_state_that_the_majority_contradicted_is_replaced_only_from_that_majority(
+    node, network
+):
     save_record(node.layouts[1], DamageRecord(Damage(1, "rows", outvoted_by=["b", "c"])))
     network.report("b")
     network.report("d", applied_index=9)
@@ -115,13 +117,13 @@ async def test_an_outvoted_state_is_replaced_only_from_the_majority(node, networ
 
 
 @in_virtual_time
-async def test_the_only_member_stops_with_advice(node):
+async def test_sole_member_with_a_damaged_state_exits_and_advises_a_restore(node):
     with pytest.raises(FatalError, match="restore a backup"):
         await node.run(founders="a")
 
 
 @in_virtual_time
-async def test_it_finds_the_members_that_joined_later_in_its_other_state(node, network):
+async def test_repair_finds_newer_members_in_the_undamaged_groups_state(node, network):
     with contextlib.closing(StateStore.open(node.layouts[0])) as store:
         store.apply_batch([Log(0).configuration(configuration("ad"))], RecordingFiles())
     network.report("d")
@@ -132,7 +134,7 @@ async def test_it_finds_the_members_that_joined_later_in_its_other_state(node, n
 
 
 @in_virtual_time
-async def test_it_reports_and_serves_its_sound_state_but_never_opens_the_damaged_one(node):
+async def test_node_serves_snapshots_of_its_undamaged_group_while_it_awaits_repair(node):
     async with running(node.run()):
         await asyncio.sleep(1)
         assert (await node.snapshots.open(OpenSnapshotRequest(group=0))).database_bytes
@@ -142,7 +144,7 @@ async def test_it_reports_and_serves_its_sound_state_but_never_opens_the_damaged
 
 
 @in_virtual_time
-async def test_it_gives_no_snapshot_of_another_state_that_opens_but_is_damaged(node):
+async def test_node_serves_no_snapshot_of_a_second_state_that_is_marked_as_damaged(node):
     save_record(node.layouts[0], DamageRecord(Damage(1, "rows")))
     async with running(node.run()):
         await asyncio.sleep(1)
@@ -151,7 +153,7 @@ async def test_it_gives_no_snapshot_of_another_state_that_opens_but_is_damaged(n
 
 
 @in_virtual_time
-async def test_without_any_state_it_serves_nothing_and_reports_only_what_it_knows(node):
+async def test_node_without_any_usable_state_serves_no_snapshot_and_reports_only_the_damage(node):
     """It could not tell whether a caller was removed from the cluster."""
     with contextlib.closing(StateStore.open(node.layouts[0])) as store:
         path = store.path

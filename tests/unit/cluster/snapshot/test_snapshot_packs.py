@@ -75,14 +75,14 @@ async def test_small_packs_come_in_batches_and_survive_a_power_cut(nodes, tmp_pa
         assert [path.read_bytes() for path in paths] == [one.pack, one.index]
 
 
-async def test_a_peer_without_batches_gives_its_packs_singly(nodes):
+async def test_packs_are_fetched_one_by_one_from_a_peer_without_batch_support(nodes):
     source, node = nodes
     source.sender.serve_batch = refuse
     assert not await pull(source, node)
     assert node.held.digests(GROUP) == set(DIGESTS)
 
 
-async def test_a_damaged_or_missing_pack_of_a_batch_is_not_held(nodes):
+async def test_damaged_or_missing_pack_of_a_batch_is_not_stored(nodes):
     source, node = nodes
     paths = [source.layout.deleted_pack_paths("r", one) for one in DIGESTS]
     paths[0][0].write_bytes(b"x" * 100_000)

@@ -114,7 +114,9 @@ async def test_snapshot_of_a_newer_format_or_another_group_is_not_received(
     await receiver.close()
 
 
-async def test_packs_that_the_disk_lost_are_noticed_before_the_switch(tmp_path: Path) -> None:
+async def test_packs_that_the_disk_lost_are_noticed_before_the_snapshot_is_installed(
+    tmp_path: Path,
+) -> None:
     """A switch that found one missing ended the node, and nothing started it again."""
     layout = GroupLayout(tmp_path, GROUP)
     layout.create()
@@ -166,7 +168,7 @@ async def test_a_full_disk_waits_for_evictions_and_then_asks_for_the_snapshot() 
     await receiver.close()
 
 
-async def test_no_load_or_eviction_changes_a_folder_during_the_switch(tmp_path: Path) -> None:
+async def test_folder_lock_is_held_while_a_snapshot_is_installed(tmp_path: Path) -> None:
     layout = GroupLayout(tmp_path, GROUP)
     layout.create()
     layouts, stores, held = {GROUP: layout}, {GROUP: StateStore.open(layout)}, DurablePacks()

@@ -50,7 +50,7 @@ def copies(tmp_path):
 
 
 @pytest.mark.parametrize("fault", ["bit", "cut", "gone", "before its digest"])
-async def test_the_second_attempt_gets_a_good_copy(source, tmp_path, fault):
+async def test_damaged_snapshot_file_is_recreated_for_the_second_attempt(source, tmp_path, fault):
     await source.open(peer_pb2.OpenSnapshotRequest(group=1))
     [copy] = copies(tmp_path)
     if fault == "bit":
@@ -70,7 +70,7 @@ async def test_the_second_attempt_gets_a_good_copy(source, tmp_path, fault):
     assert not copy.exists()
 
 
-async def test_a_good_copy_serves_all_attempts(source, tmp_path):
+async def test_intact_snapshot_file_is_reused_for_later_attempts(source, tmp_path):
     await download(source, tmp_path)
     first = copies(tmp_path)
 

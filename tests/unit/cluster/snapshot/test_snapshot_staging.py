@@ -108,7 +108,7 @@ def test_database_is_resumed_where_it_stopped(tmp_path: Path) -> None:
     assert StagedSnapshot.begin(layout, other).received_bytes == 0
 
 
-def test_a_snapshot_without_the_later_tables_stays_as_sent_until_it_is_opened(tmp_path):
+def test_snapshot_of_an_older_format_stays_unchanged_until_it_is_opened(tmp_path):
     copy, manifest, export = source_state(tmp_path, is_older=True)
     layout = receiver(tmp_path)
     staged = take(layout, manifest, copy)
@@ -130,7 +130,9 @@ def test_a_pack_that_forks_share_is_fetched_and_counted_once(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("damage", ["flipped", "short", "another position"])
-def test_what_is_not_as_announced_is_thrown_away(tmp_path: Path, damage: str) -> None:
+def test_snapshot_that_does_not_match_its_manifest_is_discarded(
+    tmp_path: Path, damage: str
+) -> None:
     copy, manifest, _ = source_state(tmp_path)
     layout = receiver(tmp_path)
     data = bytearray(copy.read_bytes())
@@ -154,7 +156,7 @@ def test_what_is_not_as_announced_is_thrown_away(tmp_path: Path, damage: str) ->
         ("UPDATE position SET group_id = 7", "holds the state of group 7"),
     ],
 )
-def test_state_that_this_program_does_not_know_never_comes_into_force(
+def test_snapshot_with_an_unknown_state_format_is_never_installed(
     tmp_path: Path, change: str, words: str
 ) -> None:
     """In force it would keep the node from starting. It is not fetched again while it waits."""
@@ -212,7 +214,7 @@ def test_snapshot_becomes_the_next_generation(tmp_path: Path) -> None:
     assert not (layout.state_dir / "snapshot.tmp").exists()
 
 
-def test_packs_that_were_there_are_made_durable_before_the_snapshot_is_in_force(
+def test_existing_packs_are_synced_before_the_snapshot_is_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A process may have died between their move and the sync of their folder."""
@@ -256,9 +258,7 @@ def test_syncs_do_not_grow_with_the_number_of_packs(tmp_path, monkeypatch):
             assert path.read_bytes() == place.digest
 
 
-def test_only_complete_folders_get_their_names_and_the_last_sync_follows_all_moves(
-    tmp_path, monkeypatch
-):
+def test_folders_are_renamed_only_when_complete_and_synced_after_all_moves(tmp_path, monkeypatch):
     copy, manifest, _ = source_state(tmp_path, forks=2)
     layout, seen = receiver(tmp_path), []
 
@@ -367,15 +367,19 @@ def test_kill_at_every_step_leaves_the_old_state_or_the_new_one(tmp_path: Path, 
         ("snapshot.recover.before_remove", "snapshot.switch.after_install"),
     ],
 )
-def test_kill_while_a_kill_is_repaired(tmp_path: Path, name: str, killed_at: str) -> None:
+def test_second_kill_during_crash_recovery_leaves_the_old_state_or_the_new_one(
+    tmp_path: Path, name: str, killed_at: str
+) -> None:
     layout, manifest, copy, export = prepared(tmp_path)
     assert run_child(tmp_path, "install", f"{killed_at}=kill") == -signal.SIGKILL
     assert run_child(tmp_path, "start", f"{name}=kill") == -signal.SIGKILL
     check_repaired(layout, manifest, copy, export)
 
 
-def test_every_repair_is_killed() -> None:
-    marks: list[pytest.Mark] = test_kill_while_a_kill_is_repaired.pytestmark  # type: ignore[attr-defined]
+def test_kill_test_covers_every_recovery_failpoint() -> None:
+    marks: list[pytest.Mark] = (
+        test_second_kill_during_crash_recovery_leaves_the_old_state_or_the_new_one.pytestmark
+    )  # type: ignore[attr-defined]
     assert sorted(name for name, _ in marks[0].args[1]) == REPAIRS
 
 

@@ -47,7 +47,7 @@ def test_every_command_that_may_be_proposed_gets_a_result(group):
     assert len(applied) >= 8
 
 
-def test_a_change_of_members_whose_request_id_returns_after_the_window_is_refused():
+def test_membership_change_that_reuses_an_expired_request_id_is_refused():
     begin = log_pb2.BeginMembershipChange(
         kind=log_pb2.MEMBERSHIP_KIND_REMOVE, node="n3", replica_id="n3@a"
     )

@@ -102,7 +102,7 @@ def _applied(
     return export, results
 
 
-def test_any_cut_of_a_log_into_batches_gives_the_same_state_and_answers(tmp_path: Path) -> None:
+def test_any_batching_of_a_log_gives_the_same_state_and_results(tmp_path: Path) -> None:
     for seed in range(4):
         log = _log(seed)
         one_by_one = _applied(tmp_path / f"{seed}-single", log, None)

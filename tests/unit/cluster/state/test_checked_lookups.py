@@ -340,7 +340,7 @@ def machine(request):
 
 
 @pytest.mark.parametrize("damage", [lost_cells, flipped_bits])
-def test_no_lookup_gives_a_wrong_answer(machine, monkeypatch, damage):
+def test_damaged_row_never_makes_a_lookup_return_a_wrong_answer(machine, monkeypatch, damage):
     lookups = (DIRECTORY_LOOKUPS, STORAGE_LOOKUPS)[machine.log.group]
     assert wrong_answers(machine, monkeypatch, damage, look_up, lookups) == []
 
@@ -352,7 +352,7 @@ def test_no_lookup_gives_a_wrong_answer(machine, monkeypatch, damage):
         *(pytest.param(one, marks=pytest.mark.slow) for one in (lost_cells, flipped_bits)),
     ],
 )
-def test_no_command_gives_a_wrong_result_or_writes_wrong_rows(machine, monkeypatch, damage):
+def test_damaged_row_never_makes_a_command_return_or_write_wrong_data(machine, monkeypatch, damage):
     index = len(machine.log.entries) + 1
     entries = [
         dataclasses.replace(machine.log.command(body), index=index)

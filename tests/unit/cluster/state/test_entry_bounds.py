@@ -15,7 +15,7 @@ from quorepo.internal.v1.log_pb2 import Command
 DESIGN = Path(__file__).resolve().parents[4] / "cluster/state/DESIGN.md"
 
 
-def test_the_design_names_the_bound_of_every_kind_of_command():
+def test_design_document_gives_a_time_bound_for_every_kind_of_command():
     section = DESIGN.read_text().split("## How long an entry takes")[1].split("\n## ")[0]
     first_cells = " ".join(re.findall(r"^\|(.*?)\|", section, re.MULTILINE))
 
@@ -32,7 +32,7 @@ def test_the_design_names_the_bound_of_every_kind_of_command():
     ],
     ids=["fork", "transaction"],
 )
-def test_a_large_entry_needs_to_have_seen_the_one_before(large):
+def test_large_entry_is_rejected_unless_it_names_the_previous_large_entry(large):
     def refusal(key, request, after):
         made = command(large(key), request, first_seen_ms=machine.log.now_ms)
         made.after_large_entry = after

@@ -69,7 +69,7 @@ def test_same_request_id_is_applied_once_per_repository(machine: Machine) -> Non
         assert result_of(machine.apply(body, request=7)).transaction.created
 
 
-def test_request_id_can_be_proposed_again_after_reverify(machine: Machine) -> None:
+def test_request_id_can_be_reused_after_a_reverify_rejection(machine: Machine) -> None:
     machine.push(update(MAIN, 1))
     machine.connection.execute("UPDATE repositories SET prune_epoch = 3")
     old = transaction(update(MAIN, 2, 1), prune_epoch=0)
@@ -83,7 +83,7 @@ def test_request_id_can_be_proposed_again_after_reverify(machine: Machine) -> No
     assert late.result == done.result
 
 
-def test_new_request_from_before_the_window_is_answered_as_expired(machine: Machine) -> None:
+def test_new_request_older_than_the_retry_window_is_rejected_as_expired(machine: Machine) -> None:
     body = transaction(update(MAIN, 1))
     edge = machine.log.now_ms - REQUEST_WINDOW_MS
     assert machine.rejection(body, request=7, first_seen_ms=edge - 1) == EXPIRED
@@ -115,7 +115,7 @@ def test_result_is_kept_until_a_retry_would_be_expired(machine: Machine, ahead_m
     assert machine.rejection(body, request=7, first_seen_ms=first_seen_ms) == EXPIRED
 
 
-def test_answer_is_kept_for_a_window_after_it_was_given(machine: Machine) -> None:
+def test_result_is_kept_for_the_retry_window_after_it_was_applied(machine: Machine) -> None:
     """Also when the clock of the node that saw the request first is behind log time."""
     first_seen_ms = machine.log.now_ms - HOUR_MS
     body = transaction(update(MAIN, 1))
@@ -139,7 +139,7 @@ def test_each_entry_deletes_at_most_eight_expired_results(machine: Machine) -> N
     assert counts == [50, 42, 34, 26, 18, 10, 2, 0]
 
 
-def test_a_shared_entry_deletes_eight_expired_results_for_each_member(machine: Machine) -> None:
+def test_batched_entry_deletes_eight_expired_results_per_transaction(machine: Machine) -> None:
     def tags(numbers):
         return (transaction(update(f"refs/tags/{number}", 1)) for number in numbers)
 

@@ -63,7 +63,7 @@ def scratch(store, tmp_path):
 
 
 @pytest.mark.parametrize("bug", [raising(KeyError(SECRET)), duplicating_a_deferred_row])
-def test_the_exact_entry_of_a_batch_is_named(store, scratch, monkeypatch, bug):
+def test_apply_error_names_the_exact_entry_of_its_batch(store, scratch, monkeypatch, bug):
     plant(monkeypatch, bug)
     before = store.export()
 
@@ -97,7 +97,9 @@ def test_the_exact_entry_of_a_batch_is_named(store, scratch, monkeypatch, bug):
     ],
     ids=repr,
 )
-def test_the_machines_own_trouble_is_no_failing_entry(store, scratch, monkeypatch, error):
+def test_resource_disk_or_version_error_is_not_attributed_to_an_entry(
+    store, scratch, monkeypatch, error
+):
     plant(monkeypatch, raising(error))
 
     with pytest.raises((FatalError, DamagedState)) as live:
@@ -109,14 +111,14 @@ def test_the_machines_own_trouble_is_no_failing_entry(store, scratch, monkeypatc
     assert replayed.value is error
 
 
-def test_a_gap_in_the_log_is_no_failing_entry(store):
+def test_gap_in_the_log_is_not_attributed_to_an_entry(store):
     entries = pushes()
     with pytest.raises(FatalError, match="gap") as gap:
         store.apply_batch([entries[0], entries[2]], RecordingFiles())
     assert FailingEntry.find_in(gap.value) is None
 
 
-def test_an_entry_without_a_command_is_a_failing_entry(scratch):
+def test_unparsable_command_is_attributed_to_its_entry(scratch):
     entries = pushes()
     entries[2] = dataclasses.replace(entries[2], data=b"\xff")
     with pytest.raises(FailingEntry) as caught:

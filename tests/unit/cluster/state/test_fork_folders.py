@@ -64,7 +64,7 @@ def forks(log):
     return [fork(log, name) for name in FORKS]
 
 
-def test_a_batch_of_forks_syncs_no_durable_pack_and_the_parent_folder_last(
+def test_batch_of_forks_skips_fsync_of_durable_packs_and_syncs_the_parent_folder_last(
     layout, store, log, synced
 ):
     store.apply_batch(forks(log), DiskActions(layout))
@@ -122,7 +122,9 @@ def test_first_and_later_forks_survive_a_power_cut(layout, store, tmp_path_facto
             assert [path.read_bytes() for path in paths] == [content, b"index"]
 
 
-def test_proving_a_pack_unneeded_hashes_no_forks_list_of_packs(layout, store, log, reader):
+def test_check_that_a_pack_is_unneeded_does_not_checksum_the_packs_of_each_fork(
+    layout, store, log, reader
+):
     entries = forks(log)
     for name in (REPOSITORY, *FORKS):
         entries.append(log.command(log_pb2.DeleteRepository(repository_id=name)))
@@ -142,7 +144,7 @@ def small_push(log, repository_id=REPOSITORY):
 
 
 @pytest.mark.parametrize("when", ["in the same batch", "before", "during", "after"])
-def test_a_fork_syncs_a_small_pack_until_its_own_sync_has_ended(
+def test_fork_syncs_an_inline_pack_unless_it_is_already_durable(
     layout, store, log, synced, monkeypatch, when
 ):
     files, entries = DiskActions(layout), [small_push(log), *forks(log)]
@@ -215,7 +217,7 @@ def test_forks_that_were_half_made_are_finished_by_the_replay(layout, store, log
         assert [path.read_bytes() for path in paths] == [b"pack", b"index"]
 
 
-def test_deletions_share_two_syncs(layout, store, log, synced):
+def test_batch_of_deletions_needs_only_two_fsyncs(layout, store, log, synced):
     store.apply_batch(forks(log), DiskActions(layout))
     synced.clear()
     deletions = [log.command(log_pb2.DeleteRepository(repository_id=name)) for name in FORKS]

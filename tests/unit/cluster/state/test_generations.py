@@ -50,7 +50,7 @@ def test_crash_while_creating_is_repaired(layout: GroupLayout) -> None:
     store.close()
 
 
-def test_used_state_without_current_is_not_thrown_away(layout: GroupLayout) -> None:
+def test_state_file_with_data_is_kept_if_the_current_file_is_missing(layout: GroupLayout) -> None:
     store = StateStore.open(layout)
     fill(store)
     store.close()
@@ -64,14 +64,14 @@ def test_used_state_without_current_is_not_thrown_away(layout: GroupLayout) -> N
 @pytest.mark.parametrize(
     "content", [b"", b"state.1.sqlite3", b"state.0.sqlite3\n", b"../state.1.sqlite3\n", b"\xff\n"]
 )
-def test_damaged_current_is_fatal(layout: GroupLayout, content: bytes) -> None:
+def test_damaged_current_file_is_fatal(layout: GroupLayout, content: bytes) -> None:
     StateStore.open(layout).close()
     (layout.state_dir / "CURRENT").write_bytes(content)
     with pytest.raises(FatalError, match="CURRENT is damaged"):
         StateStore.open(layout)
 
 
-def test_missing_state_file_is_damage_and_not_recreated(layout: GroupLayout) -> None:
+def test_missing_state_file_is_reported_as_damage_and_not_recreated(layout: GroupLayout) -> None:
     StateStore.open(layout).close()
     state_path(layout, 1).unlink()
     with pytest.raises(DamagedState):
@@ -79,7 +79,7 @@ def test_missing_state_file_is_damage_and_not_recreated(layout: GroupLayout) -> 
     assert names(layout) == ["CURRENT"]
 
 
-def test_unreadable_state_file_is_damage(layout: GroupLayout) -> None:
+def test_unreadable_state_file_is_reported_as_damage(layout: GroupLayout) -> None:
     StateStore.open(layout).close()
     state_path(layout, 1).write_bytes(b"no database " * 1000)
     with pytest.raises(DamagedState):
@@ -118,7 +118,7 @@ def test_foreign_or_newer_file_is_refused(
 # ---- the next generation
 
 
-def test_copy_becomes_the_next_generation(
+def test_installed_copy_becomes_the_next_generation(
     layout: GroupLayout, store: StateStore, reader: StateReader, tmp_path: Path
 ) -> None:
     fill(store)

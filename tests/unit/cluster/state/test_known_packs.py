@@ -82,7 +82,7 @@ def test_incremental_read_of_packs_equals_a_full_read(seed: int) -> None:
     assert len(applied) == 8, "each kind of command took effect"
 
 
-def test_only_new_rows_are_read_and_only_from_the_same_state_file() -> None:
+def test_only_new_pack_rows_are_read_unless_the_state_file_changed() -> None:
     with Machine() as machine:
         machine.push(update("refs/heads/a", 1), packs=[pack(1)])
         old = known_now(machine)

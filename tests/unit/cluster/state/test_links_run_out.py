@@ -68,7 +68,7 @@ def files_of(layout, names):
     return [len(found) for found in inodes]
 
 
-def test_forks_share_each_copy_until_its_links_run_out(replica):
+def test_forks_share_each_pack_copy_up_to_the_hard_link_limit(replica):
     replica.fork(*FORKS)
     assert files_of(replica.layout, [REPOSITORY, *FORKS]) == [3, 3, 3]
     assert replica.lost == []
@@ -82,7 +82,7 @@ def test_forks_of_different_old_forks_share_one_copy(replica):
     assert files_of(replica.layout, [f"of{old}" for old in FORKS[:4]]) == [1, 1, 1]
 
 
-def test_a_snapshot_puts_more_forks_into_place_than_a_file_has_links(replica):
+def test_snapshot_installs_more_forks_than_the_hard_link_limit(replica):
     place_packs(
         replica.layout, [RepositoryPacks(key, ObjectFormat.SHA1, {DIGEST}) for key in FORKS]
     )
@@ -90,7 +90,7 @@ def test_a_snapshot_puts_more_forks_into_place_than_a_file_has_links(replica):
     assert files_of(replica.layout, FORKS) == [3, 3, 3]
 
 
-def test_a_restore_installs_more_forks_than_a_file_has_links(replica, tmp_path):
+def test_restore_installs_more_forks_than_the_hard_link_limit(replica, tmp_path):
     replica.fork(*FORKS)
     fetched, layout = tmp_path / "fetched", GroupLayout(tmp_path / "restored", 1)
     fetched.mkdir()
@@ -117,7 +117,7 @@ def test_a_damaged_pack_is_reported_as_lost_instead_of_copied(replica, part):
     assert not [path for path in replica.layout.copies.iterdir() if path.suffix == damaged.suffix]
 
 
-def test_a_copy_that_does_not_fit_is_left_to_the_repair(replica, monkeypatch):
+def test_pack_copy_without_disk_space_is_reported_as_lost(replica, monkeypatch):
     replica.fork(*FORKS[:4])
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=len(PACK)))
     replica.fork("next")

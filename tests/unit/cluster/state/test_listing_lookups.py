@@ -97,7 +97,9 @@ def test_paged_listings_return_exactly_the_granted_repositories(state, seed):
         ({"/": "admin"}, "o", None),
     ],
 )
-def test_a_batch_costs_the_same_on_a_larger_site(state, grants, prefix, purge_ms):
+def test_cost_of_a_listing_page_does_not_grow_with_unrelated_repositories(
+    state, grants, prefix, purge_ms
+):
     local_indexes.create_missing(state)
     add(state, "own/app")
     for scope, role in grants.items():

@@ -36,7 +36,7 @@ def test_a_full_disk_postpones_the_indexes_to_the_next_start(layout, monkeypatch
         assert store.export() == before
 
 
-def test_a_table_that_is_created_early_gets_its_local_indexes():
+def test_table_created_before_its_migration_gets_its_local_indexes():
     with Machine() as machine:
         assert "local_lock_owners" in indexes(machine.connection)
 

@@ -53,7 +53,7 @@ EVERY_KIND = [
 ]
 
 
-def test_the_format_stays_until_a_change_of_access_is_committed(directory):
+def test_state_format_is_not_migrated_until_an_access_change_is_committed(directory):
     directory.apply(log_pb2.RaiseLevel(level=5))
     directory.apply(log_pb2.RenamePath(path="team/app", new_path="team/b", repository_id="r1"))
     before, entry = directory.export(), directory.log.command(user("ada"))
@@ -66,7 +66,7 @@ def test_the_format_stays_until_a_change_of_access_is_committed(directory):
     assert access.paths_of(directory.connection, "r1") == ["team/b"]
 
 
-def test_one_batch_gives_the_same_state_and_the_export_has_every_table(directory):
+def test_access_changes_in_one_batch_give_the_same_state_and_all_tables_are_exported(directory):
     kinds = {change.WhichOneof("kind") for change in EVERY_KIND}
     assert kinds == {field.name for field in ChangeAccess.DESCRIPTOR.oneofs_by_name["kind"].fields}
     tables = "SELECT name FROM sqlite_schema WHERE type = 'table'"
@@ -91,7 +91,7 @@ def test_a_grant_for_a_deleted_repository_or_missing_user_is_rejected(directory)
         assert directory.rejection(late) == log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND
 
 
-def test_a_lookup_takes_the_same_steps_for_few_and_for_many_users(directory):
+def test_cost_of_a_lookup_does_not_grow_with_the_number_of_users(directory):
     connection = directory.connection
 
     def steps():

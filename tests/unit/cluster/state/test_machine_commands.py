@@ -107,7 +107,7 @@ def test_first_reservation_of_a_path_wins(directory: Machine) -> None:
     assert result_of(directory.apply(reserve("team", "c3"))).path.created
 
 
-def test_path_is_released_by_its_repository_only(directory: Machine) -> None:
+def test_path_can_be_released_only_with_the_id_of_its_repository(directory: Machine) -> None:
     def release(repository_id: str) -> log_pb2.ReleasePath:
         return log_pb2.ReleasePath(path="app", repository_id=repository_id)
 
@@ -135,7 +135,7 @@ def test_registering_a_node_again_replaces_its_row(directory: Machine) -> None:
     assert directory.rejection(nameless) == log_pb2.REJECTION_REASON_INVALID
 
 
-def test_commands_of_the_other_kind_of_group_are_refused(
+def test_command_for_the_wrong_kind_of_group_is_refused(
     machine: Machine, directory: Machine
 ) -> None:
     assert machine.rejection(reserve("a")) == log_pb2.REJECTION_REASON_INVALID
@@ -145,7 +145,7 @@ def test_commands_of_the_other_kind_of_group_are_refused(
 # ---- entries
 
 
-def test_position_follows_the_log(machine: Machine) -> None:
+def test_applied_index_term_and_configuration_follow_the_log(machine: Machine) -> None:
     configuration = log_pb2.Configuration(
         replicas=[log_pb2.Replica(replica_id="n1@d", node="n1", votes=True)]
     )
@@ -181,7 +181,7 @@ def test_applied_entries_are_skipped(machine: Machine) -> None:
     assert machine.export() == before
 
 
-def test_entry_that_cannot_follow_is_fatal(machine: Machine) -> None:
+def test_out_of_order_or_malformed_entry_is_fatal(machine: Machine) -> None:
     machine.apply_entry(machine.log.noop(term=3))
     entry = machine.log.noop()
     for wrong, words in (
@@ -208,7 +208,9 @@ UNKNOWN = {
 
 
 @pytest.mark.parametrize("data", UNKNOWN.values(), ids=UNKNOWN.keys())
-def test_replica_does_not_guess_at_unknown_commands(machine: Machine, data: bytes) -> None:
+def test_unknown_command_is_fatal_in_apply_and_rejected_before_proposal(
+    machine: Machine, data: bytes
+) -> None:
     with pytest.raises(FatalError):
         machine.apply_entry(machine.log.raw(data))
     with pytest.raises(InvalidArgument):

@@ -89,7 +89,7 @@ def test_head_of_another_object_format_is_refused(machine: Machine) -> None:
 # ---- settings
 
 
-def test_read_only_repository_refuses_pushes_and_heads(machine: Machine) -> None:
+def test_read_only_repository_refuses_pushes_and_changes_of_head(machine: Machine) -> None:
     machine.apply(log_pb2.UpdateRepository(repository_id=REPOSITORY, read_only=True))
     for body in (transaction(update("refs/heads/b", 2)), head_to(OTHER)):
         assert machine.rejection(body) == log_pb2.REJECTION_REASON_READ_ONLY
@@ -110,7 +110,7 @@ def test_unchanged_settings_make_no_revision(machine: Machine) -> None:
 # ---- deletions taken back
 
 
-def test_deleted_repository_comes_back_as_it_was(machine: Machine) -> None:
+def test_undelete_restores_refs_packs_and_path(machine: Machine) -> None:
     body = log_pb2.DeleteRepository(repository_id=REPOSITORY, path="a/b", retention_ms=1000)
     deletion = result_of(machine.apply(body)).repository
     assert deletion.purge_ms == machine.log.now_ms - 1 + 1000
@@ -160,7 +160,7 @@ def test_fork_copies_its_source_and_then_changes_independently(machine: Machine)
     assert machine.repository("fork")["forked_from"] == REPOSITORY
 
 
-def test_fork_of_some_refs_takes_those_that_match_at_its_index(machine: Machine) -> None:
+def test_partial_fork_takes_the_refs_that_match_when_it_is_applied(machine: Machine) -> None:
     body = log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY)
     body.only.CopyFrom(log_pb2.SomeRefs(globs=["refs/heads/a*", "*/ä?"], hidden=[b"refs/heads/a"]))
     assert machine.rejection(body) == log_pb2.REJECTION_REASON_REVERIFY

@@ -66,7 +66,7 @@ def machine():
 
 @pytest.mark.parametrize("body", [TIMELINE, CUT], ids=["timeline", "cut"])
 @pytest.mark.parametrize("old_format", [2, 3])
-def test_the_first_command_of_level_6_migrates(old_format, body):
+def test_first_command_of_level_6_migrates_the_state_to_format_4(old_format, body):
     with Machine(0) as directory:
         connection = directory.connection
         if old_format == 3:
@@ -89,7 +89,7 @@ def test_the_first_command_of_level_6_migrates(old_format, body):
         assert counts(directory, "grants", "access_history") == [1, 0]
 
 
-def test_a_storage_group_of_format_4_knows_the_actor_of_a_request(machine):
+def test_state_format_4_stores_the_actor_of_each_request(machine):
     machine.apply(TIMELINE)
     machine.apply(transaction(update(MAIN, 1)), request=7)
     assert [kept.actor for kept in callers.stored_results(machine.connection, [request_id(7)])] == [
@@ -97,7 +97,9 @@ def test_a_storage_group_of_format_4_knows_the_actor_of_a_request(machine):
     ]
 
 
-def test_one_batch_and_a_snapshot_give_the_same_state(machine, store, tmp_path):
+def test_erasure_commands_give_the_same_state_in_one_batch_and_through_a_snapshot(
+    machine, store, tmp_path
+):
     for body in (
         TIMELINE,
         transaction(update(MAIN, 1)),
@@ -162,7 +164,7 @@ def test_truncated_history_keeps_the_creator_and_gives_no_partial_ref_changes(
     assert reader.changes_since(REPOSITORY, (1, 2), store.generation, 100).refs == {}
 
 
-def test_a_cut_never_ends_inside_a_shared_entry(monkeypatch):
+def test_history_truncation_never_ends_inside_a_batched_entry(monkeypatch):
     monkeypatch.setattr(erasure, "_ROWS_MAX", 1)
     with Machine(1) as machine:
         for numbers in ((1, 2, 3), (4, 5)):
@@ -184,7 +186,7 @@ def test_history_truncation_deletes_the_actor_labels_of_its_entries(machine):
     assert kept == [(b"present name",)]
 
 
-def test_each_request_of_a_shared_entry_keeps_its_own_token_id(machine):
+def test_each_request_of_a_batched_entry_keeps_its_own_token_id(machine):
     members = []
     for number, token_id in enumerate([b"\1", b"\2", b""], 100):
         body = transaction(update(f"refs/heads/{number}", 1))
@@ -208,7 +210,7 @@ def test_history_truncation_deletes_the_token_ids_of_its_entries(machine):
 
 
 @pytest.mark.parametrize("keeps_former", [False, True], ids=["format 4", "format 7"])
-def test_a_cut_removes_a_change_of_head_with_its_former_value(machine, keeps_former):
+def test_history_truncation_deletes_a_head_change_and_its_former_value(machine, keeps_former):
     head = log_pb2.SetHead(repository_id=REPOSITORY, branch=b"refs/heads/other", any_old=True)
     head.keeps_former = keeps_former
     machine.apply(head)
@@ -218,7 +220,7 @@ def test_a_cut_removes_a_change_of_head_with_its_former_value(machine, keeps_for
     assert counts(machine, "transactions", "former_heads") == [0, 0]
 
 
-def test_only_a_deleted_repository_is_purged_and_it_keeps_no_former_head(machine):
+def test_purge_needs_a_deleted_repository_and_removes_its_former_heads(machine):
     head = {"branch": b"refs/heads/secret", "any_old": True, "keeps_former": True}
     machine.apply(log_pb2.SetHead(repository_id=REPOSITORY, **head))
     purge = log_pb2.PurgeRepository(repository_id=REPOSITORY)
@@ -242,12 +244,12 @@ def test_an_erasure_ends_the_retention_of_packs_and_lfs_files(machine, only_time
         assert erased.fetchall() == [(not only_time,)]
 
 
-def test_a_cut_leaves_a_living_repository_out_of_the_search_for_tombstones(machine):
+def test_history_truncation_does_not_mark_a_live_repository_for_emptying(machine):
     cut(machine)
     assert machine.connection.execute("SELECT to_empty FROM cut_repositories").fetchall() == [(0,)]
 
 
-def test_the_check_of_a_pruned_packs_age_also_refuses_an_unknown_pack(machine, monkeypatch):
+def test_prune_of_an_unknown_pack_is_also_rejected_by_the_age_check(machine, monkeypatch):
     monkeypatch.setattr(packs, "_refuse", lambda *_: None)
     prune = pruning([9], [], computed_from=2, before_ms=machine.log.now_ms)
     assert machine.rejection(prune) == log_pb2.REJECTION_REASON_INVALID

@@ -119,7 +119,7 @@ def test_a_deletion_stops_at_a_damaged_row(old_state, body, damage):
     assert_stops_at(damage, content, next_entry(body))
 
 
-def test_a_step_of_emptying_checks_only_the_rows_that_it_deletes(monkeypatch):
+def test_emptying_a_tombstone_checks_only_the_rows_that_it_deletes(monkeypatch):
     monkeypatch.setattr(tombstones, "_ROWS_MAX", 2)
     with Machine() as machine:
         for table in tables_in(machine.connection):
@@ -134,7 +134,7 @@ def test_a_step_of_emptying_checks_only_the_rows_that_it_deletes(monkeypatch):
     assert apply(content, entry, damage.format(9)).cut.rows == 2
 
 
-def test_a_second_purge_does_not_replace_the_lost_record_of_the_first():
+def test_second_purge_detects_that_the_row_of_the_first_was_lost():
     with Machine() as machine:
         machine.push(update("refs/heads/main", 1), repository_id="gone")
         machine.apply(log_pb2.DeleteRepository(repository_id="gone"))
@@ -142,7 +142,7 @@ def test_a_second_purge_does_not_replace_the_lost_record_of_the_first():
         assert_stops_at("DELETE FROM purged", with_sums(machine), machine.log.command(PURGE))
 
 
-def test_a_retry_whose_answer_was_lost_is_not_applied_again():
+def test_retry_whose_result_row_was_lost_stops_apply_instead_of_running_again():
     with Machine() as machine:
         machine.apply(PUSH, request=7)
         machine.log.now_ms += 60_000

@@ -121,7 +121,7 @@ def problems(tree: ast.AST) -> list[str]:
     return found
 
 
-def test_machine_uses_nothing_but_state_and_entry() -> None:
+def test_apply_code_depends_only_on_the_state_and_the_entry() -> None:
     trees = modules_of_apply()
     machine = {path.relative_to(FOLDER) for path in FOLDER.glob("machine/**/*.py")}
     assert trees.keys() == {Path("__init__.py"), Path("levels.py"), *machine}
@@ -129,7 +129,7 @@ def test_machine_uses_nothing_but_state_and_entry() -> None:
     assert [f"{name}, {one}" for name, tree in trees.items() for one in problems(tree)] == []
 
 
-def test_a_query_is_checked_if_apply_can_reach_it() -> None:
+def test_purity_check_covers_only_queries_that_apply_can_reach() -> None:
     queries = "def direct(): inner()\ndef inner(): set()\ndef of_readers(): set()"
     trees = {Path("apply.py"): ast.parse("a.direct()"), Path("lookups/a.py"): ast.parse(queries)}
     drop_other_queries(trees)
@@ -157,7 +157,7 @@ def test_purity_check_detects_each_forbidden_construct() -> None:
         assert problems(ast.parse(line)), line
 
 
-def test_pure_modules_elsewhere_import_only_re() -> None:
+def test_pure_helper_modules_import_only_the_re_module() -> None:
     """They decide verdicts too, so they may import `re` and nothing else."""
     for path in PURE_MODULES_ELSEWHERE:
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):

@@ -61,7 +61,7 @@ def test_nodes_with_a_stale_landing_stay_queued_in_order_until_they_land(machine
     ],
     ids=["gives up", "is overtaken", "has no name"],
 )
-def test_only_a_node_that_still_waits_is_in_the_queue(machine: Machine, landing, queue) -> None:
+def test_landing_queue_holds_only_nodes_that_still_wait(machine: Machine, landing, queue) -> None:
     for node in ("n1", "n2"):
         land(machine, 2, 9, node)
     land(machine, 2, 9, **landing)

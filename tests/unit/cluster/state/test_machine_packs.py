@@ -88,7 +88,7 @@ def test_replacement_keeps_the_pack_of_a_concurrent_push() -> None:
         assert digests(machine) == [pack(3).digest, pack(9).digest]
 
 
-def test_objects_keep_the_age_of_the_youngest_push_through_consolidations() -> None:
+def test_merged_pack_keeps_the_arrival_time_of_its_newest_push() -> None:
     with Machine() as machine:
         pushed(machine, 2)
         arrived = machine.connection.execute("SELECT max(arrived_ms) FROM packs").fetchone()[0]
@@ -121,7 +121,7 @@ def test_commands_that_contradict_themselves_are_refused(
         assert machine.rejection(body) == INVALID
 
 
-def test_prune_ends_the_epoch_and_pushes_verify_again() -> None:
+def test_push_verified_before_a_prune_must_be_verified_again() -> None:
     with Machine() as machine:
         pushed(machine, 2)
         machine.log.now_ms += 10
@@ -143,7 +143,7 @@ def test_prune_is_refused_after_any_transaction_since_its_revision() -> None:
         assert machine.rejection(pruning([1], [9], computed_from=2, before_ms=now)) == CHANGED
 
 
-def test_replacement_of_another_epoch_is_refused() -> None:
+def test_replacement_computed_before_a_prune_is_refused() -> None:
     with Machine() as machine:
         pushed(machine, 3)
         machine.log.now_ms += 10
@@ -370,7 +370,7 @@ def added_by(entry: Entry) -> set[bytes]:
     return {need.digest for need in pack_needs(log_pb2.Command.FromString(entry.data))}
 
 
-def test_a_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once_applied(
+def test_pack_split_across_two_folders_by_a_power_cut_is_whole_after_apply(
     layout: GroupLayout, store: StateStore
 ) -> None:
     """Simulation, 704029389906: a leader that applied it again never gave it to a learner."""
@@ -387,7 +387,7 @@ def test_a_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once_applied
     assert packs_anywhere(layout) == {digest}
 
 
-def test_a_removed_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once_retired(
+def test_removed_pack_split_across_two_folders_by_a_power_cut_is_whole_once_retired(
     layout: GroupLayout, store: StateStore
 ) -> None:
     """Simulation, 401554074118: learners need it for the entry that added it."""

@@ -29,7 +29,7 @@ def rows(directory, table):
     return [line[1:] for line in lines if line[0] == table]
 
 
-def test_the_format_stays_until_level_7():
+def test_state_format_is_not_migrated_until_level_7():
     with Machine(0) as directory:
         directory.apply(log_pb2.RaiseLevel(level=6))
         directory.apply(log_pb2.ReservePath(path="a", repository_id="r1", group=1))
@@ -53,7 +53,7 @@ def test_a_former_path_resolves_to_the_repository_last_renamed_from_it(directory
     assert paths.renamed_from(directory.connection, "b") == ("c", "r2")
 
 
-def test_a_former_path_is_taken_only_if_the_command_names_who_left_it(directory):
+def test_former_path_can_be_reserved_only_by_naming_the_repository_that_left_it(directory):
     rename(directory, "a", "b")
 
     def reserve(**fence):
@@ -66,7 +66,7 @@ def test_a_former_path_is_taken_only_if_the_command_names_who_left_it(directory)
     assert reserve(moved_id="").path.repository_id == "r2"  # it is no longer free
 
 
-def test_a_temporary_path_and_an_early_deletion_leave_no_old_path(directory):
+def test_temporary_path_and_deletion_at_an_old_level_leave_no_former_path(directory):
     directory.apply(log_pb2.ReservePath(path=".importing/x", repository_id="r2", group=1))
     rename(directory, ".importing/x", "imported", "r2")
     rename(directory, "a", "b")
@@ -88,7 +88,7 @@ def test_a_deletion_keeps_the_former_paths_from_level_18(directory, level, is_ke
     assert paths.renamed_from(directory.connection, "a") == (("c", "r1") if is_kept else None)
 
 
-def test_an_undelete_records_the_path_that_a_broken_deletion_left(directory):
+def test_undelete_records_the_path_left_behind_by_an_interrupted_deletion(directory):
     directory.apply(log_pb2.ReservePath(path="b", repository_id="r1", group=1, tombstone=3))
     assert paths.release_after(directory.connection, "r1", 2).old_path == "a"
 
@@ -104,7 +104,7 @@ def test_history_truncation_deletes_old_renames_but_keeps_former_paths(directory
     assert paths.renamed_from(directory.connection, "a") == ("c", "r1")
 
 
-def test_the_cut_of_a_deletion_does_not_count_as_that_of_a_rename(directory):
+def test_truncating_a_deletion_from_the_history_is_not_recorded_as_a_truncated_rename(directory):
     directory.apply(log_pb2.ReleasePath(path="a", repository_id="r1"))
     assert rows(directory, "path_changes")
     directory.log.now_ms += 10 * DAY_MS

@@ -99,7 +99,7 @@ def rows(machine):
 
 
 @pytest.mark.parametrize("rows_max", [1, 2, 3, 7, 20, 2000])
-def test_the_parts_leave_exactly_the_rows_of_a_whole_purge(rows_max, monkeypatch):
+def test_multi_entry_purge_leaves_the_same_rows_as_a_single_entry_purge(rows_max, monkeypatch):
     monkeypatch.setattr(purging, "_ROWS_MAX", rows_max)
     monkeypatch.setattr(lfs, "_BATCH_ROWS", 3)
     monkeypatch.setattr(lfs.drop_some, "__defaults__", (3,))
@@ -136,13 +136,13 @@ def longest_entry(machine, body):
     return max(steps)
 
 
-def test_an_entry_of_a_larger_repository_takes_no_longer(monkeypatch):
+def test_time_of_one_purge_entry_does_not_grow_with_the_repository(monkeypatch):
     monkeypatch.setattr(purging, "_ROWS_MAX", 4)
     with deleted(10) as small, deleted(200) as large:
         assert longest_entry(large, FIRST) < 1.2 * longest_entry(small, FIRST)
 
 
-def test_nothing_gets_at_half_a_repository(machine):
+def test_half_purged_repository_cannot_be_undeleted_or_forked_and_shows_no_history(machine):
     assert ref_changes(machine.connection, REPOSITORY, 1)
     assert has_more(machine, FIRST)
     assert machine.refs(), "the purge is not over"
@@ -153,7 +153,7 @@ def test_nothing_gets_at_half_a_repository(machine):
     assert machine.rejection(fork) == pb.REJECTION_REASON_REPOSITORY_NOT_FOUND
 
 
-def test_only_a_first_part_of_a_deleted_repository_begins_a_purge(machine):
+def test_purge_begins_only_with_its_first_entry_and_on_a_deleted_repository(machine):
     before = rows(machine)
     assert not has_more(machine, NEXT)
     live = pb.PurgeRepository(repository_id="a", part=pb.PURGE_PART_FIRST)
@@ -161,7 +161,7 @@ def test_only_a_first_part_of_a_deleted_repository_begins_a_purge(machine):
     assert rows(machine) == before
 
 
-def test_a_path_names_its_unfinished_purge_before_a_newer_finished_one(machine):
+def test_path_lookup_prefers_an_unfinished_purge_to_a_newer_finished_one(machine):
     machine.apply(pb.DeleteRepository(repository_id="z", path="app"))
     machine.apply(pb.PurgeRepository(repository_id="z"))
     machine.apply(FIRST)
@@ -171,7 +171,7 @@ def test_a_path_names_its_unfinished_purge_before_a_newer_finished_one(machine):
 
 
 @pytest.mark.parametrize("between", [FIRST, pb.BeginTimeline(number=2, cause="restore")])
-def test_other_commands_between_the_parts_change_nothing_of_the_result(machine, between):
+def test_other_commands_between_purge_entries_do_not_change_the_result(machine, between):
     with deleted() as whole:
         for one, first in (whole, WHOLE), (machine, FIRST):
             one.apply(first)
@@ -180,14 +180,14 @@ def test_other_commands_between_the_parts_change_nothing_of_the_result(machine, 
         assert rows(machine) == rows(whole)
 
 
-def test_a_whole_purge_between_the_parts_leaves_the_next_part_only_the_record(machine):
+def test_single_entry_purge_during_a_multi_entry_purge_lets_it_finish_at_once(machine):
     machine.apply(FIRST)
     machine.apply(WHOLE)
     assert not has_more(machine, NEXT)
     assert (unfinished_purges(machine.connection), machine.refs()) == ([], {})
 
 
-def test_a_replica_continues_from_a_snapshot_between_any_two_parts(machine, tmp_path):
+def test_replica_continues_a_purge_from_a_snapshot_taken_between_any_two_entries(machine, tmp_path):
     begun = len(machine.log.entries)
     machine.apply(FIRST)
     finish(machine)
@@ -216,7 +216,7 @@ def test_a_replica_continues_from_a_snapshot_between_any_two_parts(machine, tmp_
 @pytest.mark.parametrize(
     "table", ["policies", "purged", "refs", "ref_changes", "removed_packs", "packs", "lfs_files"]
 )
-def test_a_later_part_stops_at_a_lost_row(machine, table, monkeypatch):
+def test_later_purge_entry_detects_a_lost_row(machine, table, monkeypatch):
     machine.apply(FIRST)
     monkeypatch.setattr(purging, "_ROWS_MAX", 2000)
     with opened(with_sums(machine.connection)) as state:

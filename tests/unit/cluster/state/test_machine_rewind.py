@@ -77,7 +77,7 @@ def test_a_retry_is_never_applied_again_after_a_rewind(machine, jump_ms):
 
 
 @pytest.mark.parametrize("lead_ms", [0, HOUR])
-def test_a_refused_request_is_not_applied_by_its_retry(machine, lead_ms):
+def test_refused_request_is_not_applied_when_retried_after_a_rewind(machine, lead_ms):
     stale, seen_ms = transaction(update("refs/heads/main", 3, old=2)), machine.log.now_ms + lead_ms
     machine.apply(stale, request=1, first_seen_ms=seen_ms)
     step(machine, YEAR)
@@ -86,7 +86,7 @@ def test_a_refused_request_is_not_applied_by_its_retry(machine, lead_ms):
     assert machine.rejection(stale, request=1, first_seen_ms=seen_ms) == EXPIRED
 
 
-def test_a_short_rewind_refuses_no_request_whose_answer_would_still_be_known(machine):
+def test_short_rewind_does_not_expire_requests_within_the_retry_window(machine):
     step(machine, HOUR)
     step(machine, -HOUR)
     rewind(machine)
@@ -94,7 +94,7 @@ def test_a_short_rewind_refuses_no_request_whose_answer_would_still_be_known(mac
 
 
 @pytest.mark.parametrize("story", ["intact", "not proven", "cut", "purged"])
-def test_an_ended_retention_resumes_only_if_all_data_remains(machine, story):
+def test_rewind_allows_an_undelete_again_only_if_all_data_remains(machine, story):
     machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=HOUR))
     step(machine, YEAR)
     if story == "cut":
@@ -107,7 +107,7 @@ def test_an_ended_retention_resumes_only_if_all_data_remains(machine, story):
     assert refusal == (0 if story == "intact" else log_pb2.REJECTION_REASON_RETENTION_OVER)
 
 
-def test_the_retention_of_a_deletion_during_the_jump_starts_again(machine):
+def test_rewind_restarts_the_retention_of_a_deletion_made_during_a_clock_jump(machine):
     step(machine, YEAR)
     machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=HOUR))
     step(machine, -YEAR)
@@ -115,7 +115,7 @@ def test_the_retention_of_a_deletion_during_the_jump_starts_again(machine):
     assert machine.repository()["purge_ms"] == log_time_ms(machine.connection) + HOUR
 
 
-def test_the_start_of_a_jump_is_found_after_its_first_dates_have_passed(machine):
+def test_start_of_a_clock_jump_is_found_after_real_time_has_passed_its_first_entries(machine):
     before_ms = log_time_ms(machine.connection)
     for step_ms in (5 * HOUR, *[HOUR] * 8):
         step(machine, step_ms)
@@ -123,7 +123,7 @@ def test_the_start_of_a_jump_is_found_after_its_first_dates_have_passed(machine)
     assert last_trusted_ms(machine.connection, machine.log.now_ms - 5 * HOUR) == before_ms
 
 
-def test_a_rewind_moves_a_future_valid_since_to_the_new_log_time():
+def test_rewind_moves_a_future_login_validity_start_to_the_new_log_time():
     token = {"user": "alice", "kind": "token", "digest": b"a" * 32, "expires_ms": 1}
     with Machine(0) as machine:
         machine.apply(log_pb2.RaiseLevel(level=14))

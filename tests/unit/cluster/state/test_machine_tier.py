@@ -62,7 +62,7 @@ def test_enabling_the_tier_adds_existing_files_to_the_backlog_but_not_as_new():
         assert tier_of(machine.connection).new_bytes == 0
 
 
-def test_a_cluster_has_one_tier(machine):
+def test_commands_for_a_second_tier_are_rejected(machine):
     before = tier_of(machine.connection)
     assert result_of(machine.apply(log_pb2.EnableTier(tier_id=TIER))).tier.epoch == 1
     for other in (log_pb2.EnableTier, log_pb2.Stored, log_pb2.Release):
@@ -92,7 +92,7 @@ def test_stored_command_of_an_earlier_epoch_is_rejected(machine):
     assert rows(machine) == (set(), {ONE})
 
 
-def test_a_file_leaves_the_backlog_unstored_only_when_no_undeletion_can_need_it(machine):
+def test_file_is_dropped_from_the_upload_backlog_only_when_no_undelete_can_need_it(machine):
     machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=DAY_MS))
     machine.apply(stored(unneeded=[ONE]))
     assert rows(machine) == ({ONE}, set())
@@ -101,7 +101,7 @@ def test_a_file_leaves_the_backlog_unstored_only_when_no_undeletion_can_need_it(
     assert rows(machine) == (set(), set())
 
 
-def test_a_release_spares_repositories_tombstones_and_files_in_their_retention(machine):
+def test_files_of_live_or_restorable_repositories_or_in_retention_are_not_released(machine):
     machine.apply(adding(CONTENT))
     machine.apply(stored(ONE, FILE))
     assert release(machine, ONE, FILE) == 0
@@ -132,7 +132,7 @@ def test_a_released_pack_that_is_pushed_again_must_be_stored_again(machine):
     assert rows(machine) == ({ONE, TWO}, set())
 
 
-def test_sizes_whose_sum_is_no_integer_do_not_stop_apply(machine):
+def test_pack_sizes_that_overflow_64_bits_do_not_stop_apply(machine):
     huge = pack(2)
     huge.pack_bytes = huge.index_bytes = (1 << 63) - 1
     machine.push(update("refs/heads/huge", 2), packs=[huge])

@@ -66,7 +66,7 @@ def test_emptying_deletes_in_bounded_steps_and_keeps_history_audit_and_forks(mac
     }
 
 
-def test_both_retentions_must_be_over_and_a_restore_restarts_them(machine):
+def test_tombstone_is_emptied_only_after_both_retentions_and_a_restore_restarts_them(machine):
     assert not empty(machine, 2).rows
     assert not empty(machine, 2, kept_ms=5 * DAY_MS).rows
     assert not empty(machine, kept_ms=2**63 - 1).rows
@@ -84,20 +84,20 @@ def test_a_half_emptied_repository_stays_deleted_if_log_time_moves_back(machine,
     assert result.rejection.reason == log_pb2.REJECTION_REASON_RETENTION_OVER
 
 
-def test_the_event_of_an_import_keeps_its_refs(machine):
+def test_import_event_keeps_its_refs_after_the_tombstone_is_emptied(machine):
     rename = SimpleNamespace(repository_id=REPOSITORY, tombstone=2)
     refs, _ = imported_refs(rename, machine.connection)
     assert empty(machine, 4).rows > len(refs) == 4
     assert imported_refs(rename, machine.connection)[0] == refs
 
 
-def test_a_new_timeline_counts_as_the_start_of_a_retention(machine):
+def test_restore_counts_as_the_start_of_a_retention(machine):
     machine.log.now_ms = restored_ms = machine.log.now_ms + DAY_MS
     machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
     assert tombstones.last_change_ms(machine.connection) == restored_ms
 
 
-def test_a_full_entry_leaves_the_following_tombstones_as_they_are(machine, monkeypatch):
+def test_entry_that_reaches_its_row_limit_leaves_later_tombstones_unchanged(machine, monkeypatch):
     monkeypatch.setattr(tombstones, "_ROWS_MAX", 3)
     machine.apply(log_pb2.DeleteRepository(repository_id=FORK, retention_ms=DAY_MS))
     machine.log.now_ms += 4 * DAY_MS

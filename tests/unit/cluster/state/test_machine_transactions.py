@@ -107,7 +107,7 @@ def test_refs_of_a_non_atomic_push_succeed_or_fail_individually(
     [case[1:] for case in VERDICTS],
     ids=[case[0] for case in VERDICTS],
 )
-def test_atomic_is_all_or_nothing(
+def test_atomic_push_updates_all_refs_or_none(
     seeded: Machine,
     updates: list[log_pb2.RefUpdate],
     verdicts: list[str],
@@ -216,7 +216,7 @@ def test_refused_transaction_changes_nothing(
     assert seeded.connection.execute("SELECT count(*) FROM repositories").fetchone() == (1,)
 
 
-def test_deleting_refs_needs_no_prune_epoch(seeded: Machine) -> None:
+def test_ref_deletion_is_accepted_with_any_prune_epoch(seeded: Machine) -> None:
     assert statuses(seeded.push(update(A, 0, 1), prune_epoch=7)) == ["ok"]
 
 
@@ -246,14 +246,14 @@ def test_must_create_rejects_an_existing_repository_and_leaves_it_unchanged(
     assert result_of(made).transaction.created
 
 
-def test_a_transaction_that_creates_may_say_where_head_points(machine: Machine) -> None:
+def test_transaction_that_creates_a_repository_may_set_head(machine: Machine) -> None:
     machine.push(update(A, 1), update(B, 2), head=B.encode())
     assert machine.repository()["head"] == B.encode()
     refused = machine.rejection(transaction(update(A, 1), repository_id="r9", head=b"refs/tags/x"))
     assert refused == log_pb2.REJECTION_REASON_INVALID
 
 
-def test_sha256_repository_takes_long_ids_only(machine: Machine) -> None:
+def test_sha256_repository_accepts_only_sha256_object_ids(machine: Machine) -> None:
     assert machine.rejection(transaction(update(A, 1), object_format=SHA256))
     created = machine.apply(transaction(LONG, packs=[pack(1)], object_format=SHA256))
     assert result_of(created).transaction.created
@@ -282,7 +282,7 @@ def test_pack_is_added_once(seeded: Machine) -> None:
     assert rows.fetchall() == [(pack(1).digest, 2), (pack(2).digest, 3)]
 
 
-def test_history_names_who_moved_what_when(seeded: Machine) -> None:
+def test_history_records_the_actor_time_and_values_of_each_ref_change(seeded: Machine) -> None:
     seeded.push(update(A, 5, 1), update(B, 0, 2), update(C), update("refs/heads/dir/x", 9, 8))
     rows = seeded.connection.execute(
         "SELECT name, old_oid, new_oid FROM ref_changes WHERE counter = 2 ORDER BY position"

@@ -33,7 +33,7 @@ def push(kind, **options):
 
 
 @pytest.mark.parametrize(("first", "second"), [(SHA1, SHA256), (SHA256, SHA1)])
-def test_the_first_of_two_pushes_decides_also_within_one_batch(machine, first, second):
+def test_first_of_two_pushes_sets_the_object_format_even_within_one_batch(machine, first, second):
     assert machine.apply(push(first)).promote == ((REPOSITORY, pack(first.number).digest, first),)
     assert machine.rejection(push(second)) == REFUSED
     assert machine.repository()["object_format"] == first.number
@@ -45,13 +45,13 @@ def test_the_first_of_two_pushes_decides_also_within_one_batch(machine, first, s
         assert replica.export() == machine.export()
 
 
-def test_the_format_stays_when_the_last_ref_is_deleted(machine):
+def test_object_format_stays_when_the_last_ref_is_deleted(machine):
     machine.push(update("refs/heads/a", 1))
     machine.push(update("refs/heads/a", 0, 1))
     assert machine.rejection(push(SHA256)) == REFUSED
 
 
-def test_a_pack_decides_even_if_its_ref_is_refused(machine):
+def test_pack_sets_the_object_format_even_if_its_ref_is_refused(machine):
     machine.push(update("refs/heads/stale", 2, 1), update("refs/heads/none"), packs=[pack(1)])
     assert machine.rejection(push(SHA256)) == REFUSED
 
@@ -70,19 +70,19 @@ def test_a_pack_decides_even_if_its_ref_is_refused(machine):
     ],
     ids=["refused ref", "deletion of nothing", "HEAD", "prune of LFS files", "undeletion"],
 )
-def test_what_stores_no_ref_or_pack_works_and_decides_nothing(machine, commands):
+def test_commands_without_refs_or_packs_leave_the_object_format_open(machine, commands):
     for command in commands:
         assert not machine.rejection(command)
     assert not machine.rejection(push(SHA256, prune_epoch=machine.repository()["prune_epoch"]))
 
 
-def test_a_fork_decides_for_itself(machine):
+def test_fork_chooses_its_object_format_independently_of_its_source(machine):
     machine.apply(log_pb2.ForkRepository(repository_id=FORK, source_id=REPOSITORY))
     assert not machine.rejection(push(SHA1))
     assert not machine.rejection(push(SHA256, repository_id=FORK))
 
 
-def test_a_repair_decides_only_for_a_repository_with_refs(machine):
+def test_repair_sets_the_object_format_only_for_a_repository_with_refs(machine):
     assert make_consistent(machine.connection, ()) == []
     machine.apply(push(SHA256))
     machine.connection.execute("UPDATE repositories SET object_format = 0")
@@ -90,7 +90,7 @@ def test_a_repair_decides_only_for_a_repository_with_refs(machine):
     assert machine.repository()["object_format"] == SHA256.number
 
 
-def test_a_crash_between_the_folder_and_the_state_changes_nothing(layout, store):
+def test_crash_before_the_commit_does_not_change_which_object_format_wins(layout, store):
     class Crashing(DiskActions):
         def finish_batch(self):
             raise OSError("power cut")

@@ -23,7 +23,7 @@ def rows(machine):
 
 @pytest.mark.parametrize("change", [lambda _: grant(), sign_out], ids=["equal grant", "sign-out"])
 @pytest.mark.parametrize(("level", "growth"), [(17, 6), (18, 0)])
-def test_repeats_add_rows_only_beside_nodes_of_the_last_release(change, level, growth):
+def test_repeated_identical_changes_add_no_history_rows_from_level_18(change, level, growth):
     with Machine(0) as machine:
         machine.apply(log_pb2.RaiseLevel(level=level))
         machine.apply(change(machine.log.now_ms))
@@ -34,7 +34,7 @@ def test_repeats_add_rows_only_beside_nodes_of_the_last_release(change, level, g
         assert rows(machine) - before == growth
 
 
-def test_another_role_and_a_change_of_the_creators_mark_are_recorded():
+def test_grant_is_recorded_only_if_its_role_or_creator_flag_changes():
     with Machine(0) as machine:
         machine.apply(log_pb2.RaiseLevel(level=18))
         creators = grant("admin", of_creator=True)

@@ -77,7 +77,7 @@ def lfs_files(state):
     return lfs_totals(state, REPOSITORY).files
 
 
-def test_opening_adds_empty_tables_with_sums_and_leaves_the_rest_to_the_log(node):
+def test_open_adds_empty_tables_with_checksums_but_no_triggers_or_format_change(node):
     before = schema_of(node)
     with contextlib.closing(StateReader(node.layouts[STORAGE])) as reader:
         rows, head = reader.read(export), reader.read(read_head)
@@ -120,7 +120,7 @@ def test_a_reader_writes_nothing_and_later_sees_the_real_tables(node):
         assert nonblocking.read(lfs_files) == 1
 
 
-def test_the_archiver_reads_and_copies_a_state_that_the_core_has_not_opened(node, tmp_path):
+def test_archiver_reads_and_copies_a_state_that_still_lacks_the_new_tables(node, tmp_path):
     archiver = OwnNode(node.folder / "no-core", node.folder, DiskReserve(node.folder, 0))
     assert archiver.read(STORAGE, lfs_files) == 0
     assert archiver.copy_state(STORAGE, tmp_path / "copy") == 1
@@ -134,7 +134,7 @@ def test_a_scratch_copy_gets_the_tables_and_passes_its_checks(node, tmp_path):
     check_file(tmp_path / "copy")
 
 
-def test_a_full_disk_leaves_the_state_as_it_was(node, monkeypatch):
+def test_full_disk_while_adding_tables_leaves_the_state_unchanged(node, monkeypatch):
     before, spare_pages = schema_of(node), itertools.count(0, 20)
 
     def connect_full(path):
@@ -155,7 +155,7 @@ def test_a_full_disk_leaves_the_state_as_it_was(node, monkeypatch):
     node.apply()
 
 
-def test_a_full_disk_gives_up_its_spare_space_for_the_tables(node, monkeypatch):
+def test_spare_space_is_released_to_create_the_tables_on_a_full_disk(node, monkeypatch):
     connection = connect_writer(node.path(STORAGE))
     connection.execute("PRAGMA max_page_count=1")  # SQLite raises it to the current size
     monkeypatch.setattr(store_module, "connect_writer", lambda path: connection)
@@ -166,7 +166,7 @@ def test_a_full_disk_gives_up_its_spare_space_for_the_tables(node, monkeypatch):
         assert store.read("testing", lfs_files) == 0
 
 
-def test_a_crash_leaves_the_state_as_it_was(node):
+def test_crash_while_adding_tables_leaves_the_state_unchanged(node):
     before, path = schema_of(node), node.path(STORAGE)
     killed = subprocess.run([sys.executable, "-c", KILLED_HALFWAY, path], check=False)
     assert killed.returncode == 9
@@ -177,7 +177,7 @@ def test_a_crash_leaves_the_state_as_it_was(node):
 
 
 @pytest.mark.parametrize("table", ["lfs_files", "backlog"], ids=["in use", "created early"])
-def test_a_lost_table_is_damage(node, table):
+def test_dropped_table_is_reported_as_damage(node, table):
     node.storage(adding(b"file"))
     node.apply()
     run(node, f"DROP TABLE {table}")
@@ -187,7 +187,7 @@ def test_a_lost_table_is_damage(node, table):
     assert ("table", table) not in schema_of(node)
 
 
-def test_no_empty_table_replaces_a_lost_one_even_without_sums(node):
+def test_lost_table_is_not_recreated_empty_even_without_checksums(node):
     node.storage(adding(b"file"))
     node.apply()
     with contextlib.closing(connect_writer(node.path(STORAGE))) as state:
@@ -211,7 +211,7 @@ def test_new_tables_do_not_make_a_wrong_schema_pass_its_checksum(node):
 
 
 @pytest.mark.parametrize("can_grow", [True, False])
-def test_a_stopped_disk_is_read_whole_and_stays_unchanged(node, tmp_path, can_grow):
+def test_state_of_a_stopped_node_is_read_completely_and_stays_unchanged(node, tmp_path, can_grow):
     node.storage(transaction(update("refs/heads/late", 2)))
     node.write_journal()
     if not can_grow:  # the header now counts free pages that do not exist
@@ -236,7 +236,7 @@ def test_an_older_state_is_salvaged_whole_and_keeps_its_format(node):
     assert node.rows(STORAGE, "PRAGMA user_version") == {(2,)}
 
 
-def test_a_wrong_format_number_turns_no_rule_off():
+def test_wrong_format_number_does_not_disable_access_rules():
     with Machine(DIRECTORY) as directory:
         assert not uses_access(directory.connection)
         rule = {"kind": "rule", "scope": "/", "name": "*", "record": b"\x08\x01"}

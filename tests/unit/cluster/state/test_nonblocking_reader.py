@@ -59,7 +59,7 @@ def test_a_closed_reader_opens_no_file_again(writer, glance):
     assert glance.version() is None
 
 
-def test_the_moment_changes_with_every_commit_and_not_between_commits(
+def test_version_changes_with_every_commit_and_not_between_commits(
     writer: Writer, glance: NonblockingReader, reader: StateReader
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))
@@ -75,7 +75,7 @@ def test_the_moment_changes_with_every_commit_and_not_between_commits(
     assert glance.version() not in seen
 
 
-def test_snapshot_returns_none_above_the_ref_limit_or_after_deletion(
+def test_ref_snapshot_is_none_above_the_ref_limit_or_after_deletion(
     writer: Writer, glance: NonblockingReader, reader: StateReader
 ) -> None:
     writer.apply(transaction(update(MAIN, 1), update("refs/heads/other", 2)))
@@ -105,7 +105,7 @@ def test_reader_switches_to_a_newly_installed_generation(
     assert new.counter == 1
 
 
-def test_damaged_current_missing_file_or_wrong_disk_returns_none(
+def test_read_returns_none_for_a_damaged_current_file_missing_state_or_wrong_disk(
     writer: Writer, glance: NonblockingReader, layout: GroupLayout
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))

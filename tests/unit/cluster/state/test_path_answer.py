@@ -16,17 +16,17 @@ STORED = {
 
 
 @pytest.mark.parametrize(("stored", "answer"), STORED.items())
-def test_an_answer_keeps_its_stored_form(stored, answer):
+def test_stored_push_result_keeps_its_byte_encoding(stored, answer):
     assert answer.encode() == stored
     assert PathAnswer.decode(stored) == answer
     assert (STAGED_MARK in stored) == answer.is_staged
 
 
-def test_an_import_from_before_lfs_is_read():
+def test_import_result_stored_by_a_release_without_lfs_is_decoded():
     answer = PathAnswer.decode(b'{"path": "a", "filled": true}')
     assert answer == PathAnswer("a", is_staged=True, is_filled=True)
 
 
 @pytest.mark.parametrize("stored", [b"", b'{"oid": "ab"}', b'{"x": {"path": "a", "filled": true}}'])
-def test_the_answer_of_another_call_is_not_mistaken_for_one(stored):
+def test_stored_result_of_another_call_decodes_to_none(stored):
     assert PathAnswer.decode(stored) is None

@@ -58,12 +58,16 @@ def directory(layout: GroupLayout) -> Iterator[tuple[Writer, StateReader]]:
     store.close()
 
 
-def test_no_state_yet_is_unavailable(layout: GroupLayout, reader: StateReader) -> None:
+def test_read_before_a_state_exists_raises_unavailable(
+    layout: GroupLayout, reader: StateReader
+) -> None:
     with pytest.raises(Unavailable, match="no state of group 1"):
         reader.applied_index()
 
 
-def test_repository_is_read_with_all_it_has(writer: Writer, reader: StateReader) -> None:
+def test_repository_is_read_with_its_refs_packs_and_metadata(
+    writer: Writer, reader: StateReader
+) -> None:
     writer.apply(
         transaction(update(MAIN, 1), update("refs/tags/v1", 2), packs=[pack(1)]),
         transaction(update(MAIN, 3, 1), packs=[pack(2)]),
@@ -143,7 +147,7 @@ def test_pages_are_stable_under_writes(writer: Writer, reader: StateReader) -> N
     assert seen == sorted(dict.fromkeys(seen))
 
 
-def test_prefix_and_after_bound_the_list(writer: Writer, reader: StateReader) -> None:
+def test_ref_listing_honors_prefix_after_and_limit(writer: Writer, reader: StateReader) -> None:
     names = ["refs/heads/a", "refs/heads/b/x", "refs/heads/b/y", "refs/heads/b0", "refs/tags/b"]
     writer.apply(transaction(*[update(name, 1) for name in names]))
 
@@ -162,7 +166,7 @@ def test_prefix_and_after_bound_the_list(writer: Writer, reader: StateReader) ->
     assert listed(limit=0) == []
 
 
-def test_repositories_page_by_id(writer: Writer, reader: StateReader) -> None:
+def test_repositories_are_listed_in_pages_by_id(writer: Writer, reader: StateReader) -> None:
     for repository_id in ("a", "b", "c"):
         writer.apply(transaction(update(MAIN, 1), repository_id=repository_id))
     writer.apply(log_pb2.DeleteRepository(repository_id="b"))
@@ -171,7 +175,7 @@ def test_repositories_page_by_id(writer: Writer, reader: StateReader) -> None:
     assert [row.repository_id for row in reader.repositories(after="b")] == ["c"]
 
 
-def test_answers_are_found_by_request_id(writer: Writer, reader: StateReader) -> None:
+def test_stored_results_are_found_by_request_id(writer: Writer, reader: StateReader) -> None:
     writer.apply(transaction(update(MAIN, 1)), request=7)
     found = reader.result_of(request_id(7))
     assert found is not None
@@ -370,7 +374,7 @@ def _seconds(reader: StateReader) -> float:
     return time.thread_time() - started
 
 
-def test_use_of_packs_is_counted_for_living_repositories(
+def test_pack_counts_and_sizes_are_reported_only_for_live_repositories(
     writer: Writer, reader: StateReader
 ) -> None:
     for repository_id, count in (("a" * 32, 3), ("b" * 32, 1), ("c" * 32, 2), ("d" * 32, 2)):

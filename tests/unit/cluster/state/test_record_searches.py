@@ -51,14 +51,14 @@ def add_mirror(directory, key, state, *, is_sealed=False):
 
 
 @pytest.mark.parametrize("state", STATES.values(), ids=STATES)
-def test_apply_refuses_a_grant_only_during_an_eviction(directory, state):
+def test_grant_on_a_mirror_is_refused_only_during_its_eviction(directory, state):
     add_mirror(directory, "app", state)
 
     grant = ChangeAccess(set_grant={"subject": "@dev", "scope": "app", "role": "read"})
     assert result_of(directory.apply(grant)).HasField("rejection") == state.is_evicted
 
 
-def test_the_index_has_exactly_the_troubled_mirrors(directory):
+def test_problem_index_lists_exactly_the_mirrors_with_problems(directory):
     for key, state in STATES.items():
         add_mirror(directory, key, state)
 
@@ -67,12 +67,12 @@ def test_the_index_has_exactly_the_troubled_mirrors(directory):
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
-def test_only_a_sealed_mirror_counts_as_sealed(directory, is_sealed):
+def test_search_for_sealed_mirrors_matches_only_the_sealed_flag(directory, is_sealed):
     add_mirror(directory, "app", State(), is_sealed=is_sealed)
     assert bool(mirrors.any_sealed(directory.connection)) == is_sealed
 
 
-def test_eviction_finds_the_time_of_the_last_read(directory):
+def test_idle_mirrors_are_listed_for_eviction_least_recently_read_first(directory):
     for key, read_ms in {"idle": 200, "oldest": 100, "busy": 990}.items():
         add_mirror(directory, key, State(read_ms=read_ms))
 
@@ -80,7 +80,7 @@ def test_eviction_finds_the_time_of_the_last_read(directory):
     assert found == ["oldest", "idle"]
 
 
-def test_the_index_skips_only_routine_webhooks(directory):
+def test_webhook_index_lists_only_webhooks_with_waiting_deliveries(directory):
     record = StoredWebhook(url="https://ci.example/hook").SerializeToString()
     states = {
         "new": WebhookState(),
@@ -96,7 +96,7 @@ def test_the_index_skips_only_routine_webhooks(directory):
     assert [name for _, name, _ in found] == ["waiting"]
 
 
-def test_a_binding_is_found_by_each_of_its_paths(directory):
+def test_issuer_binding_is_found_by_each_of_its_paths(directory):
     record = Binding(repositories=["team/app", "tools/"]).SerializeToString()
     accept(directory, ChangeAccess(set_issuer={"name": "ci", "record": b"keys"}))
     accept(directory, SetPolicy(kind=BINDING, scope="/", name="ci/build", record=record))

@@ -11,7 +11,7 @@ def gained(target, *grants):
     return gains(Place.of(SOURCE, rows), Place.of(target, rows))
 
 
-def test_moving_out_of_a_restricted_folder_is_a_gain_that_the_target_did_not_grant():
+def test_move_out_of_a_restricted_folder_raises_roles_without_a_grant_on_the_target():
     grants = "bob id read", "bob / write", "@all / read", "@all team/ none"
     assert gained(("other/", "/"), *grants) == [
         Gain("@all", "none", "read", "team/", "/", is_from_target=False),
@@ -19,16 +19,16 @@ def test_moving_out_of_a_restricted_folder_is_a_gain_that_the_target_did_not_gra
     ]
 
 
-def test_no_grant_counts_as_none():
+def test_missing_grant_counts_as_role_none():
     assert gained(("pub/", "/"), "@anyone pub/ read") == [
         Gain("@anyone", "none", "read", "", "pub/", is_from_target=True)
     ]
 
 
-def test_an_equal_or_lower_role_is_no_gain():
+def test_equal_or_lower_role_is_not_reported_as_an_escalation():
     grants = "ann id admin", "ann / read", "bob team/ read", "bob pub/ read", "eve pub/ none"
     assert gained(("pub/", "/"), *grants) == []
 
 
-def test_a_restriction_that_moves_along_is_no_gain():
+def test_restriction_on_the_repository_itself_prevents_escalation_by_a_move():
     assert gained(("id", "pub/", "/"), "@anyone id none", "@anyone pub/ read") == []

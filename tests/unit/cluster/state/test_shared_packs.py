@@ -117,7 +117,7 @@ def test_pack_of_a_deleted_repository_is_promoted_without_querying_its_holders(
     assert (layout.retired / f"third.git/objects/pack/pack-{digest.hex()}.idx").exists()
 
 
-def test_living_holders_come_first_and_then_the_last_deleted() -> None:
+def test_repositories_with_a_pack_are_listed_live_first_then_most_recently_deleted() -> None:
     with Machine() as machine:
         for repository_id in ("a", "b", "c", "d"):
             machine.apply(push(repository_id, PACKS[:1]))
@@ -127,7 +127,7 @@ def test_living_holders_come_first_and_then_the_last_deleted() -> None:
         assert list(holders) == ["d", "b", "a", "c"]
 
 
-def test_looking_for_holders_does_not_take_longer_among_more_repositories() -> None:
+def test_cost_of_finding_a_packs_repositories_does_not_grow_with_the_repository_count() -> None:
     """Counted in steps of SQLite's machine."""
     steps = 0
 

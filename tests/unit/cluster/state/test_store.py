@@ -44,7 +44,7 @@ def pushes(count: int) -> list[Entry]:
     return log.entries
 
 
-def test_position_is_committed_with_the_batch(layout: GroupLayout, store: StateStore) -> None:
+def test_applied_index_is_committed_with_the_batch(layout: GroupLayout, store: StateStore) -> None:
     entries = pushes(2)
     configuration = log_pb2.Configuration(replicas=[log_pb2.Replica(replica_id="n1@d")])
     log = Log()
@@ -80,14 +80,14 @@ def test_already_applied_entries_are_skipped_and_return_none(store: StateStore) 
     assert [digest for _, digest, _ in files.promoted] == [pack(2).digest]
 
 
-def test_gap_is_fatal_and_changes_nothing(store: StateStore) -> None:
+def test_gap_in_the_log_is_fatal_and_changes_nothing(store: StateStore) -> None:
     entries = pushes(2)
     with pytest.raises(FatalError, match="gap"):
         store.apply_batch([entries[0], entries[2]], RecordingFiles())
     assert store.applied_index == 0
 
 
-def test_packs_are_promoted_before_anybody_sees_their_refs(
+def test_packs_leave_quarantine_before_their_refs_are_visible(
     store: StateStore, reader: StateReader
 ) -> None:
     seen: list[object] = []
@@ -119,7 +119,7 @@ def test_packs_are_promoted_before_anybody_sees_their_refs(
         (sqlite3.OperationalError("nested"), FatalError.EXIT_BUG),
     ],
 )
-def test_failed_promotion_leaves_exactly_the_state_before(
+def test_failure_to_move_a_pack_out_of_quarantine_leaves_the_state_unchanged(
     layout: GroupLayout, store: StateStore, error: BaseException, exit_code: int
 ) -> None:
     entries = pushes(4)
@@ -156,7 +156,7 @@ def test_keyboard_interrupt_rolls_back_and_propagates(store: StateStore) -> None
     assert store.deleted_among([REPOSITORY]) == []
 
 
-def test_deletion_whose_files_were_not_retired_is_repaired(
+def test_deletion_stays_committed_if_retiring_its_files_fails(
     layout: GroupLayout, store: StateStore
 ) -> None:
     log = Log()
@@ -354,7 +354,7 @@ store.apply_batch(log.entries[2:], RecordingFiles())
         ("state.apply.before_retire", 4),
     ],
 )
-def test_kill_leaves_the_state_after_some_batch(
+def test_kill_leaves_the_state_at_a_batch_boundary(
     tmp_path: Path, failpoint: str, applied: int
 ) -> None:
     name, _, hit = failpoint.partition("@")

@@ -141,7 +141,7 @@ def random_log(rng, group, length):
 
 @pytest.mark.parametrize("group", [0, 1])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_replicas_have_equal_totals_whatever_their_batches(tmp_path, tiny_ranges, group, seed):
+def test_replicas_have_equal_checksums_regardless_of_batching(tmp_path, tiny_ranges, group, seed):
     rng = random.Random(seed)
     entries = random_log(rng, group, 300)
 
@@ -166,7 +166,7 @@ def test_replicas_have_equal_totals_whatever_their_batches(tmp_path, tiny_ranges
         assert store.export() == without_sums.export()
 
 
-def test_batches_that_a_full_disk_rolls_back_leave_no_trace(store, tiny_ranges, monkeypatch):
+def test_checksums_stay_valid_after_rollbacks_on_a_full_disk(store, tiny_ranges, monkeypatch):
     connection, rollbacks = store._connection, itertools.count()
     pages = connection.execute("PRAGMA max_page_count=1").fetchone()[0]
 
@@ -182,7 +182,7 @@ def test_batches_that_a_full_disk_rolls_back_leave_no_trace(store, tiny_ranges, 
     checked_total(store)
 
 
-def test_every_table_keeps_its_sums_through_inserts_and_deletes(store, tiny_ranges):
+def test_checksums_of_every_table_stay_valid_through_inserts_and_deletes(store, tiny_ranges):
     with editing(store) as connection:
         migrate(connection, NEWEST_FORMAT)
     with editing(store) as connection:
@@ -195,7 +195,7 @@ def test_every_table_keeps_its_sums_through_inserts_and_deletes(store, tiny_rang
     checked_total(store)
 
 
-def test_odd_keys_and_huge_values_are_summed(store, tiny_ranges):
+def test_unusual_keys_and_huge_values_are_checksummed(store, tiny_ranges):
     letters = ["", "\0", "a", "'", "\uffff", "\U00010000", "1"]
     paths = [*{"".join(word): 0 for word in itertools.product(letters, repeat=3)}, "é" * 10**6]
     random.Random(0).shuffle(paths)
@@ -206,7 +206,7 @@ def test_odd_keys_and_huge_values_are_summed(store, tiny_ranges):
     checked_total(store)
 
 
-def test_no_deleted_name_stays_as_a_boundary(store):
+def test_purged_ref_name_does_not_remain_as_a_checksum_range_boundary(store):
     log = Log()
     query = "SELECT count(*) FROM local_sums WHERE name = 'refs' AND key1 != ''"
     apply(store, log.command(tags(range(500))))
@@ -222,7 +222,7 @@ def test_no_deleted_name_stays_as_a_boundary(store):
     checked_total(store)
 
 
-def test_a_writer_without_sums_deletes_them_and_the_next_start_rebuilds_them(tmp_path):
+def test_older_writer_drops_the_checksums_and_the_next_start_rebuilds_them(tmp_path):
     log = Log()
     with opened(tmp_path) as store:
         apply(store, log.command(tags(range(100))))
@@ -279,13 +279,13 @@ def test_the_full_check_notices_a_damaged_range(store, change):
         store.read("checking", check_everything)
 
 
-def test_a_sync_that_could_write_nothing_is_no_success(store):
+def test_sync_fails_if_its_counter_row_is_missing(store):
     change_rows(store.path, "DELETE FROM local")
     with pytest.raises(DamagedState):
         store.sync()
 
 
-def test_the_full_check_notices_old_rows_that_match_their_old_sums(store):
+def test_full_check_detects_stale_rows_that_match_their_stale_checksums(store):
     log = Log()
     apply(store, log.command(tags([1], 1)))
     with losing_writes_of_refs(store.path):
@@ -309,7 +309,7 @@ def test_a_damaged_ref_stops_apply_instead_of_making_a_push_stale(store, monkeyp
 
 
 @pytest.mark.parametrize("body", [FORK, tags(range(100), 1, "s"), tags(range(100), 0)])
-def test_forks_splits_and_joins_hide_no_damage(store, monkeypatch, body):
+def test_damage_is_still_detected_after_forks_and_range_splits_or_merges(store, monkeypatch, body):
     monkeypatch.setattr(connection_module, "_TRUSTED_S", 3600)
     log = Log()
     apply(store, log.command(tags(range(100))), log.command(tags([1], 1, "t")))
@@ -395,7 +395,7 @@ def test_a_migration_can_add_a_column(tmp_path, tiny_ranges, ninth_format):
             store.read("looking", lambda connection: check_rows(connection, "refs", "b"))
 
 
-def test_a_new_column_hides_no_damage(store, tiny_ranges, ninth_format):
+def test_migration_that_adds_a_column_detects_existing_damage(store, tiny_ranges, ninth_format):
     apply(store, Log().command(tags(range(60), 1, "b")))
     change_rows(store.path, "UPDATE refs SET oid = zeroblob(20)")
 

@@ -94,7 +94,7 @@ def tags(count):
         ("DELETE FROM paths", check_everything),
     ],
 )  # fmt: skip
-def test_damage_that_only_one_check_can_see_is_found(state, script, check):
+def test_each_kind_of_damage_is_found_by_its_own_check_and_the_full_check(state, script, check):
     check_everything(state)
     state.executescript(script)
 
@@ -102,7 +102,7 @@ def test_damage_that_only_one_check_can_see_is_found(state, script, check):
     assert is_refused(check_everything, state)
 
 
-def test_a_state_without_sums_passes_all_checks(state):
+def test_state_without_checksums_passes_all_checks(state):
     drop_sums(state)
 
     for check in (check_head, check_total, check_everything):
@@ -122,14 +122,14 @@ def test_a_state_without_sums_passes_all_checks(state):
     ],
     ids=["no range", "no first range", "its start", "its end", "its padding", "the schema"],
 )
-def test_damage_to_the_sums_does_not_turn_a_lookups_check_off(state, script, path):
+def test_damaged_checksums_fail_a_lookup_instead_of_disabling_its_check(state, script, path):
     state.executescript(script)
 
     assert is_refused(check_rows, state, "paths", path)
     assert is_reported(state)
 
 
-def test_a_misdirected_search_for_the_sums_does_not_check_other_rows_instead(state, monkeypatch):
+def test_checksum_search_that_returns_the_wrong_range_is_reported_as_damage(state, monkeypatch):
     def execute(query, values):
         return state.execute(query, [""] if "local_sums" in query else values)
 
@@ -179,7 +179,7 @@ def test_a_lookup_fails_only_for_damage_to_its_own_ranges(content, check, argume
     assert found == checked
 
 
-def test_a_key_of_the_wrong_type_has_the_whole_table_checked(state):
+def test_key_of_the_wrong_type_causes_a_check_of_the_whole_table(state):
     check_rows(state, "paths", "a")
     spoil(state, "e")
 
@@ -197,14 +197,16 @@ def test_a_key_of_the_wrong_type_has_the_whole_table_checked(state):
         ("lfs_files_by_oid", "UPDATE lfs_files SET size = 7", False),
     ],
 )
-def test_only_what_decides_whether_a_file_is_needed_is_checked(state, index, change, is_checked):
+def test_file_reference_check_covers_only_rows_that_decide_whether_the_file_is_needed(
+    state, index, change, is_checked
+):
     state.execute(change)
 
     assert is_refused(check_holders, state, index, FILE) == is_checked
 
 
 @pytest.mark.parametrize(("after", "is_checked"), [(0, True), (2**63 - 1, False)])
-def test_no_history_follows_the_highest_revision(state, after, is_checked):
+def test_history_check_is_skipped_after_the_highest_possible_revision(state, after, is_checked):
     state.execute("DELETE FROM transactions")
 
     assert is_refused(check_history, state, "transactions", "r", after) == is_checked
@@ -222,7 +224,7 @@ def test_checked_ranges_are_trusted_for_one_second(state, clock, first_lookup):
     assert is_refused(check_rows, state, "paths", *first_lookup)
 
 
-def test_a_flood_of_lookups_is_not_all_remembered(state, monkeypatch):
+def test_cache_of_checked_ranges_is_bounded(state, monkeypatch):
     monkeypatch.setattr(connection_module, "_SPANS_REMEMBERED_MAX", 3)
 
     check_each(state, "paths", "abcde")
@@ -230,7 +232,7 @@ def test_a_flood_of_lookups_is_not_all_remembered(state, monkeypatch):
     assert len(state._trusted_spans) <= 3
 
 
-def test_suspended_sums_fail_no_lookup(state):
+def test_lookups_are_not_checked_while_checksums_are_suspended(state):
     state.execute("UPDATE local_sums_head SET trust = ?", (Trust.SUSPENDED,))
     spoil(state, "c")
 
@@ -239,13 +241,13 @@ def test_suspended_sums_fail_no_lookup(state):
     assert not is_reported(state)
 
 
-def test_a_writer_that_keeps_no_sums_is_not_failed_by_its_own_changes(store):
+def test_writer_without_checksums_can_read_its_own_changes(store):
     with contextlib.closing(connect_writer(store.path)) as state:
         state.execute("INSERT INTO paths VALUES ('a', 'a', 1, 0)")
         check_rows(state, "paths", "a")
 
 
-def test_a_table_that_is_missing_or_newer_than_the_sums_fails_no_lookup():
+def test_lookup_passes_in_a_table_that_is_missing_or_newer_than_the_checksums():
     with Machine() as machine, opened(with_sums(machine.connection)) as state:
         check_rows(state, "users", "ann")
         migrate(state, NEWEST_FORMAT)
@@ -264,7 +266,7 @@ def test_a_read_that_fails_for_another_cause_is_not_reported_as_damage(state, mo
     assert not is_reported(state)
 
 
-def test_a_commit_during_a_check_is_no_damage(store):
+def test_commit_during_a_check_is_not_reported_as_damage(store):
     entries = [Log().command(tags(1))]
 
     def commit_before_the_rows(statement):
@@ -278,7 +280,7 @@ def test_a_commit_during_a_check_is_no_damage(store):
         assert (store.applied_index, reader.in_transaction) == (1, False)
 
 
-def test_the_refs_of_a_large_fork_are_not_summed_singly(store, monkeypatch):
+def test_refs_of_a_large_fork_are_not_checksummed_one_by_one(store, monkeypatch):
     log, summed = Log(), []
     store.apply_batch([log.command(tags(200))], RecordingFiles())
     monkeypatch.setattr(writer, "encode_row", lambda row: summed.append(row) or encode_row(row))
@@ -291,7 +293,7 @@ def test_the_refs_of_a_large_fork_are_not_summed_singly(store, monkeypatch):
 
 
 @pytest.mark.parametrize(("offset", "cause"), [(0, "not a database"), (47, "file format")])
-def test_a_wrong_bit_in_the_header_is_damage(content, offset, cause):
+def test_flipped_bit_in_the_header_is_reported_as_damage(content, offset, cause):
     damaged = bytearray(content)
     damaged[offset] ^= 0x10
 
@@ -299,7 +301,7 @@ def test_a_wrong_bit_in_the_header_is_damage(content, offset, cause):
         state.execute("SELECT * FROM paths")
 
 
-def test_a_text_that_is_not_utf_8_is_damage_and_is_not_quoted(state):
+def test_invalid_utf_8_is_reported_as_damage_without_quoting_the_text(state):
     with pytest.raises(DamagedState) as raised, finding_damage():
         state.execute("SELECT CAST('secret' || x'ff' AS TEXT) AS name").fetchall()
 

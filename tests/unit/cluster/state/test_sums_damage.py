@@ -124,7 +124,7 @@ def test_the_sample_is_sound_and_has_rows_in_every_table_and_index(sample):
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_bad_page_of_any_table_or_index(sample, fault, seed):
+def test_bad_page_of_any_table_or_index_is_detected_or_harmless(sample, fault, seed):
     noticed = 0
     names = list(sample.pages)
     if not seed:  # the quick run gives each name only one of the faults
@@ -139,7 +139,7 @@ def test_a_bad_page_of_any_table_or_index(sample, fault, seed):
 
 @pytest.mark.parametrize("name", ["sqlite_schema", "local_sums", "local_sums_head", "position"])
 @pytest.mark.parametrize("seed", SLOW_SEEDS)
-def test_flipped_bits_in_what_a_start_reads(sample, name, seed):
+def test_flipped_bit_in_pages_read_at_start_is_detected_or_harmless(sample, name, seed):
     rng, noticed = random.Random(seed), 0
     for _ in range(50):
         sample.spoil(name, "flipped bit", rng)
@@ -164,7 +164,7 @@ def test_a_flipped_bit_in_the_schema_is_noticed(sample, word, bit):
 @pytest.mark.parametrize(
     "bit", [2, *(pytest.param(n, marks=pytest.mark.slow) for n in (0, 1, 4, 7))]
 )
-def test_a_flipped_bit_in_the_header(sample, bit):
+def test_flipped_bit_in_the_header_is_detected_or_harmless(sample, bit):
     noticed = set()
     for offset in range(15, 72):  # from the end of the magic string to the last field in use
         print(offset)
@@ -192,7 +192,7 @@ def test_a_truncated_or_missing_file_is_noticed(sample, kept):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_damaged_write_ahead_log(sample, seed):
+def test_damaged_write_ahead_log_is_detected_or_harmless(sample, seed):
     """SQLite ignores the log from the damage on, and the journal has those entries. After a
     checkpoint, though, the log's remainder hides newer pages of the file."""
     rng, wal = random.Random(seed), Path(f"{sample.path}-wal")
@@ -225,7 +225,7 @@ def test_damage_never_changes_the_result_of_a_push(sample, seed):
     assert stopped
 
 
-def test_a_damaged_key_hides_no_row_of_another_range(sample):
+def test_row_hidden_by_a_damaged_btree_key_is_detected(sample):
     """A key in an inner page of the B-tree directs the searches for many other rows."""
 
     def hidden_tags(connection):

@@ -39,7 +39,7 @@ def test_undelete_of_an_outdated_tombstone_is_rejected() -> None:
         assert [kind for (kind,) in kinds] == ["update", "delete", "undelete"]
 
 
-def test_burying_an_unused_id_prevents_its_creation() -> None:
+def test_tombstone_for_an_unused_id_prevents_its_creation() -> None:
     """So a path that a creation reserved and left is free again."""
     with Machine() as machine:
         assert result_of(machine.apply(BURY)).repository.revision.counter == 1

@@ -37,7 +37,7 @@ async def evicted_in_turn(replica, is_here):
     return order
 
 
-async def test_only_stored_packs_go_and_an_emptied_folder_goes_too(replica):
+async def test_only_uploaded_packs_are_evicted_and_an_emptied_folder_is_removed(replica):
     stored, young = await replica.stored("a"), replica.push("a", "young")
     answer = await replica.evictor.evict_now("a")
     assert (answer.evicted_bytes, answer.kept_bytes) == (FILE_BYTES, FILE_BYTES)
@@ -50,20 +50,20 @@ async def test_only_stored_packs_go_and_an_emptied_folder_goes_too(replica):
     assert replica.has("a", replica.push("a", "after the folder"))
 
 
-async def test_an_unstored_pack_stays_although_a_start_has_not_listed_it(replica):
+async def test_pack_that_is_not_uploaded_yet_is_kept_after_a_restart(replica):
     stored, young = await replica.stored("a"), replica.push("a", "young")
     await replica.restart()
     await replica.evictor.evict_now("a")
     assert [replica.has("a", one) for one in (stored, young)] == [False, True]
 
 
-async def test_the_store_is_not_asked_if_no_file_is_stored(replica):
+async def test_tier_is_not_contacted_if_no_file_is_uploaded_yet(replica):
     replica.push("a", "young")
     with replica.unmounted(replica.tier):
         assert (await replica.evictor.evict_now("a")).why_kept == "a file is not stored yet"
 
 
-async def test_nothing_goes_if_the_state_has_lost_its_tier_meanwhile(replica, monkeypatch):
+async def test_nothing_is_evicted_if_the_state_no_longer_has_a_tier(replica, monkeypatch):
     digest = await replica.stored("a")
     monkeypatch.setattr(eviction, "tier_of", lambda connection: None)
     with pytest.raises(Unavailable):
@@ -71,7 +71,7 @@ async def test_nothing_goes_if_the_state_has_lost_its_tier_meanwhile(replica, mo
     assert replica.has("a", digest)
 
 
-async def test_tags_are_peeled_before_the_packs_go_and_apply_waits_for_the_unlinks(
+async def test_tags_are_peeled_before_eviction_and_apply_pauses_for_the_unlinks(
     replica, monkeypatch
 ):
     replica.push("a", "pack")
@@ -93,7 +93,7 @@ async def test_tags_are_peeled_before_the_packs_go_and_apply_waits_for_the_unlin
     assert steps == ["a", "pause a", "unlink", "resume"]
 
 
-async def test_the_row_is_durable_before_the_first_unlink(replica):
+async def test_state_is_synced_before_the_first_unlink(replica):
     await replica.stored("a")
     steps = []
     replica.store.synced = lambda: steps.append("synced")
@@ -103,7 +103,7 @@ async def test_the_row_is_durable_before_the_first_unlink(replica):
 
 
 @pytest.mark.parametrize("need", ["is_pinned", "sent", "wanted"])
-async def test_a_pack_stays_for_the_log_and_for_snapshots(replica, need):
+async def test_pack_needed_by_the_log_or_a_snapshot_is_not_evicted(replica, need):
     digest = await replica.stored("a")
     setattr(replica, need, frozenset({digest}))
     assert "the log still needs" in (await replica.evictor.evict_now("a")).why_kept
@@ -113,7 +113,7 @@ async def test_a_pack_stays_for_the_log_and_for_snapshots(replica, need):
     assert (await replica.evictor.evict_now("a")).evicted_bytes == FILE_BYTES
 
 
-async def test_a_push_of_the_pack_at_the_last_moment_keeps_it(replica):
+async def test_pack_pushed_again_just_before_the_final_check_is_not_evicted(replica):
     digest = await replica.stored("a")
     await replica._cut_log(GROUP, len(replica.log.entries))
     replica.before_last_look = lambda: replica.push("b", "a")
@@ -121,7 +121,7 @@ async def test_a_push_of_the_pack_at_the_last_moment_keeps_it(replica):
     assert replica.has("a", digest)
 
 
-async def test_a_pack_that_arrives_again_after_the_last_look_stays(replica, monkeypatch):
+async def test_pack_that_arrives_again_after_the_final_check_is_not_evicted(replica, monkeypatch):
     digest, release_unneeded = await replica.stored("a"), replica.evictor._sweeper.release_unneeded
 
     async def before_it_arrives(*arguments):
@@ -134,7 +134,7 @@ async def test_a_pack_that_arrives_again_after_the_last_look_stays(replica, monk
     assert replica.has("a", digest)
 
 
-async def test_an_lfs_file_stays_for_a_snapshot(replica):
+async def test_lfs_file_needed_by_a_snapshot_is_not_evicted(replica):
     replica.push("a", "pack")
     oid = replica.add_lfs_file("a", "large")
     await replica.store_all("a")
@@ -143,7 +143,7 @@ async def test_an_lfs_file_stays_for_a_snapshot(replica):
     assert replica.layout.lfs_path(oid).exists()
 
 
-async def test_an_lfs_file_that_is_swept_during_its_eviction_stops_nothing(replica):
+async def test_eviction_succeeds_if_an_lfs_file_is_swept_meanwhile(replica):
     digest, oid = replica.push("a", "pack"), replica.add_lfs_file("a", "large")
     await replica.store_all("a")
     replica.store.synced = lambda: replica.layout.lfs_path(oid).unlink(missing_ok=True)
@@ -151,7 +151,7 @@ async def test_an_lfs_file_that_is_swept_during_its_eviction_stops_nothing(repli
     assert not replica.has("a", digest)
 
 
-async def test_a_repository_in_use_stays_while_its_fork_goes(replica):
+async def test_repository_in_use_is_kept_while_its_fork_is_evicted(replica):
     digest = await replica.stored("a")
     replica.apply(log_pb2.ForkRepository(repository_id="b", source_id="a"))
     async with replica.loader.for_check("a", (), is_whole=True, may_load=True):
@@ -161,7 +161,7 @@ async def test_a_repository_in_use_stays_while_its_fork_goes(replica):
 
 
 @pytest.mark.parametrize("fault", ["lost", "marked"])
-async def test_a_copy_that_does_not_count_is_written_again_before_the_pack_goes(replica, fault):
+async def test_missing_or_expired_tier_copy_is_uploaded_again_before_eviction(replica, fault):
     digest = await replica.stored("a")
     (copy,) = replica.copies()
     if fault == "marked":
@@ -177,7 +177,7 @@ async def test_a_copy_that_does_not_count_is_written_again_before_the_pack_goes(
 
 @pytest.mark.parametrize("damage", ["a bit", "cut short", "emptied"])
 @pytest.mark.parametrize("kind", ["pack", "LFS file"])
-async def test_a_damaged_copy_is_written_again_before_the_file_goes(replica, kind, damage):
+async def test_damaged_tier_copy_is_uploaded_again_before_eviction(replica, kind, damage):
     digest, oid = replica.push("a", "pack"), replica.add_lfs_file("a", "large")
     await replica.store_all("a")
     for is_damaged in (False, True):  # what an earlier eviction has read proves nothing now
@@ -194,7 +194,9 @@ async def test_a_damaged_copy_is_written_again_before_the_file_goes(replica, kin
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_nothing_goes_that_a_rolled_back_key_file_does_not_open(tmp_path, restarts):
+async def test_file_is_not_evicted_if_a_rolled_back_key_file_cannot_decrypt_its_tier_copy(
+    tmp_path, restarts
+):
     def write_keys(*keys):
         key_file.touch(0o600)
         key_file.write_text("".join(f"{64 * key}\n" for key in keys))
@@ -217,7 +219,7 @@ async def test_nothing_goes_that_a_rolled_back_key_file_does_not_open(tmp_path, 
         await replica.stop()
 
 
-async def test_a_file_that_has_to_stay_is_not_read_again_at_each_attempt(replica, monkeypatch):
+async def test_tier_copy_of_a_pinned_file_is_not_read_again_at_each_attempt(replica, monkeypatch):
     replica.is_pinned = frozenset({await replica.stored("a")})
     monkeypatch.setattr(replica.stores, "has_copy", asked := mock.Mock(return_value=True))
     for _ in range(3):
@@ -225,7 +227,7 @@ async def test_a_file_that_has_to_stay_is_not_read_again_at_each_attempt(replica
     assert [call.kwargs["read"] for call in asked.call_args_list] == [True, False, False]
 
 
-async def test_an_operator_ends_no_lease_that_came_after_the_command(replica, monkeypatch):
+async def test_manual_eviction_respects_a_lease_granted_after_the_command(replica, monkeypatch):
     digest, read = await replica.stored("a"), replica.disk.read
 
     async def read_beside_a_request(function):
@@ -247,14 +249,14 @@ async def test_a_damaged_pack_stays_if_the_tier_has_lost_its_copy(replica):
     ).why_kept == "the store has no sound copy of a file"
 
 
-async def test_a_damaged_pack_goes_if_the_tier_has_a_sound_copy(replica, monkeypatch):
+async def test_damaged_pack_is_evicted_if_the_tier_has_a_good_copy(replica, monkeypatch):
     digest = await replica.stored("a")
     replica.layout.pack_paths("a", digest)[1].write_bytes(b"rotten")
     monkeypatch.setattr(replica.stores, "heal", lambda *_: pytest.fail("a needless upload"))
     assert not (await replica.evictor.evict_now("a")).kept_bytes
 
 
-async def test_a_lost_copy_is_written_again_from_a_deleted_repository(replica):
+async def test_lost_tier_copy_is_uploaded_again_from_a_deleted_repository(replica):
     digest = await replica.stored("a")
     replica.copies()[0].unlink()
     replica.delete("a")
@@ -265,7 +267,7 @@ async def test_a_lost_copy_is_written_again_from_a_deleted_repository(replica):
     assert (replica.has("a", digest), replica.loaded_from("tier")) == (True, 1)
 
 
-async def test_a_wrong_place_frees_nothing(replica):
+async def test_nothing_is_evicted_while_the_tier_is_not_mounted(replica):
     digest = await replica.stored("a")
     with replica.unmounted(replica.tier):
         with pytest.raises(Unavailable, match="not mounted"):
@@ -274,7 +276,7 @@ async def test_a_wrong_place_frees_nothing(replica):
     assert replica.has("a", digest)
 
 
-async def test_deleted_repositories_go_first_then_units_used_once_then_the_least_recent(replica):
+async def test_eviction_order_is_deleted_then_used_once_then_least_recently_used(replica):
     digests = {"once": await replica.cold("once")}
     digests |= {key: await replica.stored(key) for key in ("old", "new", "deleted")}
     oid = replica.add_lfs_file("new", "large")
@@ -336,7 +338,7 @@ async def until(condition):
             await asyncio.sleep(0.01)
 
 
-async def test_a_full_disk_without_a_file_that_may_go_is_a_problem_until_one_may(replica):
+async def test_full_disk_is_reported_as_a_problem_until_a_file_becomes_evictable(replica):
     replica.push("a", "young")
     replica.disk_bytes = 0
     async with replica.evicting():
@@ -375,7 +377,7 @@ async def test_an_eviction_waits_for_no_download(replica):
         ended.set()
 
 
-async def test_a_store_that_fails_is_not_asked_for_the_other_files(replica, monkeypatch):
+async def test_failing_tier_is_not_queried_for_the_remaining_files(replica, monkeypatch):
     for number in range(cached_disk._CHECK_THREADS + 3):
         replica.push("a", f"pack {number}")
     await replica.store_all("a")
@@ -395,7 +397,7 @@ async def test_a_store_that_fails_is_not_asked_for_the_other_files(replica, monk
     assert next(count) <= cached_disk._CHECK_THREADS + 1
 
 
-async def test_no_lease_waits_while_an_eviction_reads_the_journal(replica, monkeypatch):
+async def test_leases_are_granted_while_an_eviction_reads_the_journal(replica, monkeypatch):
     await replica.stored("a")
     await replica.stored("warm")
     sweeper, leases = replica.evictor._sweeper, []
@@ -410,7 +412,7 @@ async def test_no_lease_waits_while_an_eviction_reads_the_journal(replica, monke
     assert min(leases) > 0
 
 
-async def test_a_repository_that_was_used_since_the_listing_is_not_chosen(replica):
+async def test_repository_used_since_the_listing_is_not_evicted(replica):
     for key in ("idle", "used"):
         await replica.stored(key)
     replica.disk.note_use(["idle", "used"], time.time() - 600)

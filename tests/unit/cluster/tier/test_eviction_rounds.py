@@ -85,7 +85,7 @@ def in_virtual_time(test):
 
 
 @in_virtual_time
-async def test_after_a_start_nothing_goes_for_one_lease_unless_it_is_urgent(replica):
+async def test_only_urgent_evictions_run_during_the_first_lease_period_after_a_start(replica):
     """The edge may count on leases of the core before this one."""
     left = await replica.stored_in_order("a")
     replica.reserve_bytes = replica.disk_bytes
@@ -98,7 +98,7 @@ async def test_after_a_start_nothing_goes_for_one_lease_unless_it_is_urgent(repl
 
 @pytest.mark.parametrize("cause", ["a full disk", "a waiting load"])
 @in_virtual_time
-async def test_an_urgent_eviction_takes_only_what_is_lacking_at_the_first_tick(replica, cause):
+async def test_urgent_eviction_runs_at_once_and_frees_only_the_needed_space(replica, cause):
     left = await replica.stored_in_order("a", "b")
     if cause == "a full disk":
         replica.disk_bytes = FILE_BYTES
@@ -111,7 +111,7 @@ async def test_an_urgent_eviction_takes_only_what_is_lacking_at_the_first_tick(r
 
 
 @in_virtual_time
-async def test_rounds_are_bounded_and_share_one_listing(replica, monkeypatch):
+async def test_eviction_rounds_are_bounded_and_share_one_directory_listing(replica, monkeypatch):
     monkeypatch.setattr(eviction, "_UNITS_MAX", 1)
     monkeypatch.setattr(eviction, "last_uses", listings := mock.Mock(wraps=eviction.last_uses))
     left = await replica.stored_in_order("a", "b", "c")
@@ -124,7 +124,7 @@ async def test_rounds_are_bounded_and_share_one_listing(replica, monkeypatch):
 
 
 @in_virtual_time
-async def test_replaced_packs_stay_while_another_unit_may_go(replica):
+async def test_replaced_packs_are_kept_while_another_repository_can_be_evicted(replica):
     left = await replica.stored_in_order("sent", "idle")
     replica.sent = frozenset({replica.pack("sent").digest})
     replica.disk_bytes = FILE_BYTES
@@ -144,7 +144,9 @@ async def test_a_round_that_freed_a_file_reports_no_problem_although_the_disk_is
 
 
 @in_virtual_time
-async def test_files_that_cannot_go_are_not_read_and_let_no_load_hope(replica, monkeypatch):
+async def test_unevictable_files_are_not_downloaded_and_the_evictor_does_not_appear_busy(
+    replica, monkeypatch
+):
     await replica.stored("leased")
     replica.disk.leases.grant(["leased"], LEASE_S, 0)
     replica.push("unstored", "young")
@@ -155,7 +157,7 @@ async def test_files_that_cannot_go_are_not_read_and_let_no_load_hope(replica, m
 
 
 @in_virtual_time
-async def test_a_disk_that_cannot_be_freed_is_a_problem_only_while_it_is_low(replica):
+async def test_disk_that_eviction_cannot_free_is_reported_only_while_space_is_low(replica):
     async def after_a_tick():
         await asyncio.sleep(1)
         return bool(replica.evictor.problem), replica.evictor.is_out_of_space()
@@ -180,7 +182,7 @@ async def test_a_disk_that_stays_full_is_swept_at_intervals(replica):
 
 @pytest.mark.parametrize(("awaited_bytes", "listings"), [(0, 1), (1, 3)])
 @in_virtual_time
-async def test_fruitless_listings_get_a_share_of_the_time(
+async def test_listings_that_find_nothing_to_evict_are_throttled(
     replica, clock, monkeypatch, awaited_bytes, listings
 ):
     """A fiftieth, or half while a load waits."""
@@ -215,7 +217,7 @@ async def test_a_lasting_failure_is_named_and_logged_once(replica, caplog):
 
 
 @in_virtual_time
-async def test_a_broken_disk_ends_the_evictor(replica):
+async def test_disk_io_error_stops_the_evictor(replica):
     replica.evictor._sweeper.sweep = mock.AsyncMock(side_effect=OSError(errno.EIO, "broken"))
     replica.disk_bytes = -1
     with pytest.raises(OSError, match="broken"):

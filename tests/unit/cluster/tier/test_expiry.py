@@ -122,7 +122,7 @@ def test_only_a_purge_frees_the_files_of_a_repository_that_can_be_undeleted(clus
     assert (cluster.pieces(), stored_after(cluster.state), cluster.expire()) == ([], [], [])
 
 
-def test_a_fork_and_an_upload_under_way_keep_their_files(cluster):
+def test_files_of_a_fork_and_of_a_running_upload_are_not_expired(cluster):
     cluster.group.apply(log_pb2.ForkRepository(repository_id=OTHER, source_id=REPOSITORY))
     cluster.delete()
     cluster.group.upload(OTHER, b"new")
@@ -134,7 +134,9 @@ def test_a_fork_and_an_upload_under_way_keep_their_files(cluster):
 @pytest.mark.parametrize("is_orphan", [False, True])
 @pytest.mark.parametrize("stores_at", range(4))
 @pytest.mark.parametrize("pushes_at", range(3))
-def test_a_push_of_the_same_pack_at_any_step_is_kept(cluster, pushes_at, stores_at, is_orphan):
+def test_pack_pushed_again_at_any_step_of_an_expiry_is_kept(
+    cluster, pushes_at, stores_at, is_orphan
+):
     cluster.delete()
     if is_orphan:
         cluster.release([cluster.pack.digest])
@@ -163,7 +165,7 @@ def test_a_push_of_the_same_pack_at_any_step_is_kept(cluster, pushes_at, stores_
     cluster.check()
 
 
-def test_an_uploader_that_saw_a_copy_before_its_deletion_is_refused(cluster):
+def test_upload_that_relied_on_a_since_deleted_copy_must_verify_again(cluster):
     cluster.delete()
     cluster.release([cluster.pack.digest])
     cluster.push(OTHER)
@@ -174,7 +176,7 @@ def test_an_uploader_that_saw_a_copy_before_its_deletion_is_refused(cluster):
     assert cluster.group.rejection(late) == log_pb2.REJECTION_REASON_REVERIFY
 
 
-def test_a_slow_expiry_leaves_the_copy_that_came_after_a_second_expiry(cluster):
+def test_slow_expiry_keeps_a_copy_uploaded_after_a_second_expiry(cluster):
     cluster.delete()
 
     def release(names):
@@ -190,7 +192,7 @@ def test_a_slow_expiry_leaves_the_copy_that_came_after_a_second_expiry(cluster):
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-def test_the_next_run_ends_a_killed_run(cluster, is_released):
+def test_next_expiry_finishes_a_killed_expiry(cluster, is_released):
     cluster.delete()
 
     def release(names):
@@ -204,7 +206,7 @@ def test_the_next_run_ends_a_killed_run(cluster, is_released):
     assert (cluster.pieces(), stored_after(cluster.state)) == ([], [])
 
 
-def test_a_restore_that_registers_before_the_marks_stops_the_deletion(cluster):
+def test_restored_cluster_that_registers_during_an_expiry_stops_the_deletion(cluster):
     cluster.delete()
 
     def release(names):
@@ -219,7 +221,7 @@ def test_a_restore_that_registers_before_the_marks_stops_the_deletion(cluster):
     assert len(cluster.pieces()) == 2
 
 
-def test_a_forgotten_cluster_deletes_nothing_even_if_it_registers_again(cluster):
+def test_cluster_removed_by_tier_forget_cannot_expire_even_after_registering_again(cluster):
     cluster.delete()
     cluster.store.register("heir")
     heir = cluster.expiry_of("heir")
@@ -241,14 +243,14 @@ def test_a_forgotten_cluster_deletes_nothing_even_if_it_registers_again(cluster)
         cluster.expiry_of("heir")
 
 
-def test_a_tier_in_which_a_backup_has_settled_deletes_nothing(cluster):
+def test_expiry_refuses_a_tier_location_that_holds_a_backup(cluster):
     cluster.store.create("timelines/1")
     with pytest.raises(ArchiveUnusable, match="is a backup"):
         cluster.expiry_of("own")
 
 
 @pytest.mark.parametrize("ahead", [Position(1, 3), Position(2, 0), Position(5, 9)])
-def test_an_older_state_of_the_cluster_deletes_nothing_until_it_is_forced_to_go_on(cluster, ahead):
+def test_outdated_copy_of_a_cluster_cannot_expire_until_forced(cluster, ahead):
     cluster.delete()
     cluster.store.note_position("own", cluster.position())
     plan = cluster.plan()
@@ -266,7 +268,7 @@ def test_an_older_state_of_the_cluster_deletes_nothing_until_it_is_forced_to_go_
     assert left > ahead  # so the forgotten cluster is the older one from now on
 
 
-def test_a_twin_that_was_reported_stops_the_expiry_until_it_is_forgotten(cluster):
+def test_duplicate_cluster_id_blocks_the_expiry_until_tier_forget(cluster):
     cluster.delete()
     cluster.store.register("own-copy")
     with pytest.raises(Rejected, match="two clusters with this id") as refusal:
@@ -277,7 +279,7 @@ def test_a_twin_that_was_reported_stops_the_expiry_until_it_is_forgotten(cluster
     assert len(cluster.expire()) == 2
 
 
-def test_a_newer_twin_can_be_forgotten_before_it_is_reported(cluster):
+def test_newer_cluster_with_the_same_id_can_be_forgotten_before_it_is_detected(cluster):
     cluster.delete()
     cluster.store.note_position("own", Position(2, 0))
     with pytest.raises(NotFound):
@@ -289,7 +291,9 @@ def test_a_newer_twin_can_be_forgotten_before_it_is_reported(cluster):
 
 @pytest.mark.parametrize("has_twin", [False, True])
 @pytest.mark.parametrize("was_outdated", [False, True])
-def test_a_twin_that_has_overtaken_the_other_is_still_the_older(cluster, has_twin, was_outdated):
+def test_once_outdated_copy_of_a_cluster_stays_refused_after_catching_up(
+    cluster, has_twin, was_outdated
+):
     cluster.store.note_position("own", cluster.position())
     if has_twin:
         cluster.store.register("own-copy")
@@ -324,7 +328,7 @@ def quick_calls(monkeypatch):
 
 
 @pytest.mark.usefixtures("quick_calls")
-def test_a_copy_deletes_nothing_beside_a_running_cluster_that_has_stored_nothing_since(cluster):
+def test_expiry_is_refused_while_another_cluster_with_the_same_id_is_running(cluster):
     cluster.delete()
     with answering(cluster.store, mine="own", real="own") as ids:
         expiry = cluster.expiry_of("own", PATIENCE_S, [ids["mine"]])
@@ -338,7 +342,7 @@ def test_a_copy_deletes_nothing_beside_a_running_cluster_that_has_stored_nothing
 
 
 @pytest.mark.usefixtures("quick_calls")
-def test_only_a_silent_cluster_is_forgotten(cluster):
+def test_tier_forget_refuses_a_running_cluster_and_accepts_a_dead_one(cluster):
     for name in ("running", "dead"):
         cluster.store.register(name)
     with answering(cluster.store, mine="own", other="running") as ids:
@@ -350,14 +354,14 @@ def test_only_a_silent_cluster_is_forgotten(cluster):
 
 
 @pytest.mark.usefixtures("quick_calls")
-def test_a_running_twin_is_not_forgotten(cluster):
+def test_tier_forget_refuses_a_running_cluster_with_the_same_id(cluster):
     cluster.store.register("own-copy")
     with answering(cluster.store, twin="own"), pytest.raises(Rejected, match="with this id"):
         cluster.expiry_of("own", PATIENCE_S, ["mine"]).forget("own-copy", cluster.release)
     assert cluster.store.clusters() == {"own", "own-copy"}
 
 
-def test_no_roll_is_called_without_a_wait_for_an_empty_plan_or_a_second_time(cluster):
+def test_liveness_probe_is_skipped_for_a_zero_wait_an_empty_plan_or_a_second_call(cluster):
     expiry = cluster.expiry_of("own", wait_s=1e-9)
     with failpoints.enabled("archive.create.before", "error"):
         cluster.expiry_of("own", wait_s=0).refuse_running()
@@ -369,7 +373,7 @@ def test_no_roll_is_called_without_a_wait_for_an_empty_plan_or_a_second_time(clu
 
 
 @pytest.mark.usefixtures("quick_calls")
-def test_silence_proves_nothing_if_the_own_nodes_are_silent_too(cluster, monkeypatch):
+def test_expiry_fails_if_not_even_its_own_nodes_answer_the_liveness_probe(cluster, monkeypatch):
     monkeypatch.setattr(roll_call, "WAIT_S", 0.02)
     cluster.delete()
     with pytest.raises(ArchiveUnavailable, match="no node has answered"):
@@ -385,7 +389,9 @@ def test_silence_proves_nothing_if_the_own_nodes_are_silent_too(cluster, monkeyp
         "409 This operation is not permitted as the blob is immutable due to a policy.",
     ],
 )
-def test_a_buckets_retention_keeps_only_its_young_objects(cluster, monkeypatch, answer):
+def test_objects_under_bucket_retention_are_skipped_and_expired_by_a_later_run(
+    cluster, monkeypatch, answer
+):
     def delete(store, name, real=obstore.delete):
         if not name.startswith("packs/"):
             raise OSError(answer)
@@ -403,7 +409,7 @@ def test_a_buckets_retention_keeps_only_its_young_objects(cluster, monkeypatch, 
     assert (cluster.expire(), cluster.pieces()) == ([young], [])
 
 
-def test_a_denied_deletion_is_not_taken_for_a_retention(cluster, monkeypatch):
+def test_access_denied_on_delete_is_not_mistaken_for_bucket_retention(cluster, monkeypatch):
     def delete(_store, _name):
         raise OSError("403 Forbidden: <Error><Code>AccessDenied</Code></Error>")
 
@@ -414,7 +420,7 @@ def test_a_denied_deletion_is_not_taken_for_a_retention(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("folder", ["incoming", roll_call.CALLS, roll_call.ANSWERS])
-def test_old_leftovers_go_and_young_ones_stay(cluster, folder):
+def test_old_leftover_objects_are_deleted_and_recent_ones_are_kept(cluster, folder):
     for name in ("old", "young"):
         cluster.store.create(f"{folder}/{name}")
     os.utime(cluster.root / folder / "old", (0, 0))
@@ -430,7 +436,7 @@ def test_a_foreign_object_among_the_packs_stays(cluster, name):
     assert cluster.store.bucket.exists(foreign)
 
 
-def test_the_object_that_a_console_makes_for_a_folder_is_no_content(tmp_path, monkeypatch):
+def test_folder_placeholder_objects_in_a_bucket_are_ignored(tmp_path, monkeypatch):
     store = TierStore.open(tmp_path.as_uri())
 
     def listed(store, prefix, real=obstore.list, **options):

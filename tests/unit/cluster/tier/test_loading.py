@@ -84,7 +84,7 @@ async def test_a_repository_with_many_files_leaves_threads_to_others(replica, mo
     assert (await many).lease_ms
 
 
-async def test_lfs_files_are_loaded_singly(replica):
+async def test_lfs_files_are_loaded_individually_on_demand(replica):
     digest = replica.push("a", "pack")
     oids = [replica.add_lfs_file("a", text) for text in ("one", "two")]
     await replica.store_all("a")
@@ -96,7 +96,7 @@ async def test_lfs_files_are_loaded_singly(replica):
     assert not replica.layout.lfs_path(oids[1]).exists()
 
 
-async def test_a_load_that_is_killed_before_its_sync_has_named_nothing(replica):
+async def test_load_killed_before_its_fsync_leaves_no_pack_after_a_restart(replica):
     digest = await replica.cold("a")
     async with during_download(replica, "a"):
         # The disk as a kill at this point leaves it.
@@ -124,7 +124,7 @@ async def test_a_slow_load_shows_its_progress_and_outlives_its_caller(replica, m
     assert replica.has("a", digest)
 
 
-async def test_a_lease_holds_until_it_ends(replica, monkeypatch):
+async def test_lease_prevents_eviction_until_it_expires(replica, monkeypatch):
     digest, now = await replica.cold("a"), time.monotonic()
     monkeypatch.setattr(cached_disk, "time", type("Clock", (), {"monotonic": lambda: now}))
     assert (await replica.load("a")).lease_ms == 30_000
@@ -139,7 +139,7 @@ async def test_a_lease_holds_until_it_ends(replica, monkeypatch):
 
 
 @pytest.mark.parametrize("is_loading", [False, True])
-async def test_a_snapshot_ends_leases(replica, is_loading):
+async def test_installing_a_snapshot_revokes_leases(replica, is_loading):
     await replica.cold("a")
     switch = mock.patch.object(cached_disk.CachedDisk, "generation", replica.disk.generation + 1)
     with contextlib.ExitStack() as switched:
@@ -153,7 +153,7 @@ async def test_a_snapshot_ends_leases(replica, is_loading):
         assert lost_leases(replica, "a") == []
 
 
-async def test_a_load_waits_for_an_eviction_that_saw_no_lease(replica, monkeypatch):
+async def test_load_waits_for_an_eviction_that_is_already_unlinking(replica, monkeypatch):
     monkeypatch.setattr(loading, "_ANSWER_S", 0.1)
     digest = await replica.stored("a")
     async with stopped_at("tier.evict.before_unlink", replica.evictor.evict_now("a")):
@@ -171,7 +171,7 @@ async def test_an_eviction_spares_a_repository_that_is_half_loaded(replica):
 
 
 @pytest.mark.parametrize("text", ["a", "another pack"])
-async def test_a_push_during_a_load(replica, text):
+async def test_push_during_a_load_keeps_both_packs(replica, text):
     digest = await replica.cold("a")
     async with during_download(replica, "a"):
         pushed = replica.push("a", text)
@@ -179,7 +179,7 @@ async def test_a_push_during_a_load(replica, text):
     assert not list(replica.layout.quarantine.glob("*.pack"))
 
 
-async def test_a_deletion_during_a_load_gets_the_pack_and_stays_deleted(replica):
+async def test_repository_deleted_during_a_load_stays_deleted_but_gets_its_pack(replica):
     digest = await replica.cold("a")
     async with during_download(replica, "a"):
         replica.delete("a")
@@ -207,7 +207,7 @@ async def test_a_load_waits_until_an_eviction_has_made_space(replica):
     assert (replica.has("cold", cold), replica.has("idle", idle)) == (True, False)
 
 
-async def test_a_load_gives_up_if_leases_keep_all_space(replica, monkeypatch):
+async def test_load_fails_if_leased_repositories_use_all_the_disk_space(replica, monkeypatch):
     monkeypatch.setattr(loading, "_SPACE_WAIT_S", 0.3)
     _, used = await replica.cold("cold"), await replica.stored("used")
     await replica.load("used")
@@ -231,7 +231,7 @@ async def test_without_the_tier_a_pack_comes_from_the_backup_and_then_from_a_pee
 
 
 @pytest.mark.parametrize("fault", ["lost", "flipped", "other bytes"])
-async def test_a_bad_copy_is_never_served_and_is_healed(replica, fault):
+async def test_damaged_tier_copy_is_not_served_and_is_healed_from_the_backup(replica, fault):
     digest = await replica.cold("a")
     (copy,) = replica.copies()
     flip_byte(copy) if fault == "flipped" else copy.unlink()
@@ -265,7 +265,7 @@ async def test_a_peer_with_a_damaged_copy_does_not_hide_the_cause(replica):
         assert (await replica.load("a")).problem.endswith("is not mounted")
 
 
-async def test_the_written_part_of_a_download_takes_its_space_only_once(replica, monkeypatch):
+async def test_downloaded_bytes_are_not_counted_twice_against_free_space(replica, monkeypatch):
     monkeypatch.setattr(loading, "_SPACE_WAIT_S", 0.3)
     await replica.cold("large")
     await replica.cold("next")
@@ -274,7 +274,7 @@ async def test_the_written_part_of_a_download_takes_its_space_only_once(replica,
         assert (await replica.load("next")).lease_ms
 
 
-async def test_evictions_make_space_beside_a_download_that_has_not_begun(replica):
+async def test_eviction_accounts_for_space_reserved_by_a_pending_download(replica):
     await replica.cold("cold")
     idle = await replica.stored("idle")
     replica.disk_bytes = 2 * FILE_BYTES
@@ -283,7 +283,7 @@ async def test_evictions_make_space_beside_a_download_that_has_not_begun(replica
     assert not replica.has("idle", idle)
 
 
-async def test_a_write_gets_space_and_does_not_wait_for_an_evictor_that_cannot_help(
+async def test_write_triggers_an_eviction_but_does_not_wait_for_a_failing_evictor(
     replica, monkeypatch
 ):
     monkeypatch.setattr(loading, "_WRITE_WAIT_S", 2 * PATIENCE_S)

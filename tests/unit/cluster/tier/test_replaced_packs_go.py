@@ -10,7 +10,9 @@ from support.waiting import PATIENCE_S
 from quorepo.cluster.tier import eviction
 
 
-async def test_replaced_packs_go_early_only_if_nothing_can_be_evicted(replica, monkeypatch):
+async def test_replaced_packs_are_deleted_early_only_if_nothing_can_be_evicted(
+    replica, monkeypatch
+):
     monkeypatch.setattr(eviction, "_REPLACED_KEPT_S_MIN", 0.0)
     replica.log.now_ms = int(1000 * time.time()) - 1000
     parts = [replica.push("a", text) for text in ("one", "two")]

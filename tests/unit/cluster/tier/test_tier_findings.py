@@ -67,7 +67,7 @@ def reporting(**report):
         (None, {"enabled": False, "has_backup": False}, ""),
     ],
 )
-def test_each_trouble_has_one_finding(second, figures, kind):
+def test_each_tier_fault_gives_exactly_one_health_problem(second, figures, kind):
     assessment = judged(second, **figures)
     assert [one.kind for one in assessment.problems] == ([kind] if kind else [])
     assert (assessment.verdict == "healthy") == (not kind)
@@ -77,7 +77,7 @@ def test_each_trouble_has_one_finding(second, figures, kind):
         assert "everything is served" not in assessment.meaning
 
 
-def test_a_cluster_without_a_backup_is_healthy_and_is_told_of_its_one_copy():
+def test_tier_without_a_backup_is_healthy_with_a_single_copy_warning():
     assessment = judged(has_backup=False)
     assert (assessment.verdict, assessment.problems[0].kind) == ("healthy", "tier_one_copy")
 
@@ -86,12 +86,12 @@ def test_a_cluster_without_a_backup_is_healthy_and_is_told_of_its_one_copy():
     ("new", "pushes", "verdict"),
     [(1001, [False, True], "degraded"), (2001, [False, False], "unavailable")],
 )
-def test_a_node_above_its_limit_is_not_said_to_take_pushes(new, pushes, verdict):
+def test_node_above_its_backlog_limit_is_reported_as_refusing_pushes(new, pushes, verdict):
     assessment = judged(reporting(backlog_bytes_max=2000), new_backlog_bytes=new)
     assert ([one.pushes for one in assessment.services], assessment.verdict) == (pushes, verdict)
 
 
-def test_the_client_asks_each_node_once_for_a_load_and_keeps_the_cause():
+def test_client_tries_each_node_once_after_a_failed_load_and_reports_that_cause():
     failed = errors.Unavailable(
         "down", reason="UNAVAILABLE", code="UNAVAILABLE", metadata={"load": "failed"}
     )
@@ -104,7 +104,7 @@ def test_the_client_asks_each_node_once_for_a_load_and_keeps_the_cause():
         attempts.failed(failed)
 
 
-def test_backup_now_does_not_call_an_archive_with_lost_files_whole(monkeypatch):
+def test_backup_now_reports_lost_files_and_exits_nonzero(monkeypatch):
     problem = _problem_of(StoredFilesLost("it lacks files", next_step="mend"), URL)
     backup = {"url": URL, "problems": [problem]}
     told = core_pb2.CoreStatus(groups=[{}], views=[{"groups": [{}], "backup": backup}])
@@ -118,7 +118,7 @@ def test_backup_now_does_not_call_an_archive_with_lost_files_whole(monkeypatch):
     assert result.exception.exit_code == EXIT_FOUND
 
 
-def test_the_doctor_reads_the_tier(tmp_path):
+def test_doctor_reports_a_missing_or_valid_tier_and_an_unreadable_key(tmp_path):
     def findings(**tier):
         machine = Machine(edge_config(tmp_path / "data", tier=tier), tmp_path, None)
         return str([(one.severity, one.what) for one in check_tier(machine)])
@@ -133,7 +133,7 @@ def test_the_doctor_reads_the_tier(tmp_path):
     assert "'error', 'cannot read the key" in findings(url=url, key_file=key)
 
 
-def test_the_tier_must_lie_apart_from_the_backup(tmp_path):
+def test_tier_url_that_overlaps_the_backup_url_is_refused(tmp_path):
     def configure(tier):
         edge_config(tmp_path, tier={"url": tier}, backup={"url": "s3://bucket/git"})
 
@@ -145,7 +145,7 @@ def test_the_tier_must_lie_apart_from_the_backup(tmp_path):
 
 
 @pytest.mark.parametrize("has_backup", [False, True])
-def test_a_new_node_is_told_to_copy_the_tiers_section(has_backup):
+def test_instructions_for_a_new_node_mention_the_tier_config_section(has_backup):
     status = cluster_pb2.GetStatusResponse(
         answered_by="n1",
         nodes=[{"name": "n1"}],

@@ -172,7 +172,7 @@ def spoil_uploads(monkeypatch, spoil, folder="tier", times=1):
     return left
 
 
-def test_a_cluster_that_finds_a_later_position_of_its_own_id_bars_all_expiries(node, later):
+def test_cluster_that_finds_a_newer_position_under_its_own_id_registers_a_duplicate(node, later):
     node.push()
     node.enable().run()
     later(60)
@@ -185,7 +185,7 @@ def test_a_cluster_that_finds_a_later_position_of_its_own_id_bars_all_expiries(n
     assert node.tasks.report().has_copied_cluster
 
 
-def test_a_node_that_lags_takes_its_own_cluster_for_no_copy(node, monkeypatch):
+def test_lagging_node_does_not_mistake_its_own_cluster_for_a_duplicate(node, monkeypatch):
     node.enable().tasks.tick()
     node.tier.note_position("own", Position(2, 0))
     monkeypatch.setattr(node, "read_index", lambda group: node.release())
@@ -193,7 +193,7 @@ def test_a_node_that_lags_takes_its_own_cluster_for_no_copy(node, monkeypatch):
     assert node.tier.clusters() == {"own"}
 
 
-def test_a_node_without_word_from_the_archive_still_answers_a_roll_call(node):
+def test_node_that_waits_for_the_archive_still_answers_a_liveness_probe(node):
     node.told.condition.awaits_archive = True
     node.enable().tier.create("calls/token")
     node.run("answer")
@@ -201,7 +201,7 @@ def test_a_node_without_word_from_the_archive_still_answers_a_roll_call(node):
     assert answer.name == f"token.own.{node.tasks.report().process_id}"
 
 
-def test_a_backup_does_not_settle_in_a_tier_and_expires_nothing_there(node, tmp_path):
+def test_backup_refuses_to_use_or_expire_a_tier_location(node, tmp_path):
     archive = Archive.open(node.enable().section.url)
     for attempt in (
         lambda: claim(archive, archive_pb2.Timeline(number=1, cluster_id="other")),
@@ -214,7 +214,9 @@ def test_a_backup_does_not_settle_in_a_tier_and_expires_nothing_there(node, tmp_
     assert not (node.folder / "tier/timelines").exists()
 
 
-def test_an_idle_archiver_reads_no_state_and_reports_only_to_end_a_silence(node, monkeypatch):
+def test_idle_archiver_reads_no_state_and_reports_only_if_its_last_report_is_stale(
+    node, monkeypatch
+):
     node.push()
     node.enable().run()
     node.run()
@@ -251,7 +253,7 @@ def test_packs_and_lfs_files_of_any_size_are_stored_encrypted(node, tmp_path):
     assert node.stored() == names
 
 
-def test_young_files_wait_unless_the_backlog_is_half_of_any_node_s_limit(node, later):
+def test_new_files_wait_for_upload_until_the_backlog_reaches_half_of_any_nodes_limit(node, later):
     node.enable()
     node.machine.log.now_ms = time.time_ns() // 1_000_000
     names = {node.push(), node.push()}
@@ -264,7 +266,9 @@ def test_young_files_wait_unless_the_backlog_is_half_of_any_node_s_limit(node, l
 
 
 @pytest.mark.parametrize("spoil", [os.unlink, flip_byte], ids=["lost", "damaged"])
-def test_a_file_is_stored_only_after_a_sound_copy_was_read_back(node, monkeypatch, later, spoil):
+def test_file_counts_as_stored_only_after_a_good_copy_was_read_back(
+    node, monkeypatch, later, spoil
+):
     name = node.push()
     spoil_uploads(monkeypatch, spoil, times=4)
     assert node.enable().run("upload")
@@ -276,7 +280,7 @@ def test_a_file_is_stored_only_after_a_sound_copy_was_read_back(node, monkeypatc
     assert node.has(node.tier, name)
 
 
-def test_an_upload_that_the_archive_loses_does_not_count(node, monkeypatch, later):
+def test_file_does_not_count_as_stored_if_the_archive_loses_its_upload(node, monkeypatch, later):
     node.enable(backup=True)
     name = node.push()
     spoil_uploads(monkeypatch, os.unlink, "archive")
@@ -287,7 +291,7 @@ def test_an_upload_that_the_archive_loses_does_not_count(node, monkeypatch, late
     assert node.has(node.archive, name)
 
 
-def test_an_expiry_between_the_upload_and_the_command_makes_it_look_again(node):
+def test_file_expired_between_upload_and_commit_is_uploaded_again(node):
     name, seen = node.push(), []
 
     def expiry(failpoint):
@@ -341,7 +345,7 @@ def test_the_next_leader_completes_an_upload_that_was_killed_at_any_step(node):
     assert {"tier.store.before_archive", "tier.store.before_command"} < set(passed)
 
 
-def test_a_file_that_the_disk_has_lost_is_reported_and_holds_nothing_up(node, later):
+def test_damaged_local_file_is_reported_and_does_not_block_other_uploads(node, later):
     lost, other = node.push(), node.push()
     flip_byte(pack := node.layout.quarantine_paths(lost)[0])
     assert not node.enable().run()
@@ -365,7 +369,7 @@ def test_a_follower_registers_its_cluster_and_a_superseded_node_touches_nothing(
     assert (node.tier.clusters(), node.stored()) == ({"own", "successor"}, set())
 
 
-def test_an_empty_mount_gets_nothing_and_has_lost_nothing(node, later):
+def test_unmounted_tier_folder_gets_no_uploads_and_is_reported_as_not_mounted(node, later):
     node.push()
     node.enable().run()
     node.push()
@@ -381,7 +385,9 @@ def test_an_empty_mount_gets_nothing_and_has_lost_nothing(node, later):
     assert len(node.stored()) == 2
 
 
-def test_a_refusal_shows_the_store_s_words_only_in_the_detail(node, tmp_path, monkeypatch, later):
+def test_access_denied_report_shows_the_bucket_url_only_in_its_detail(
+    node, tmp_path, monkeypatch, later
+):
     denied, other = node.push(), node.push()
     with fake_s3(tmp_path / "s3", monkeypatch) as store:
         node.enable(store.url)
@@ -398,7 +404,7 @@ def test_a_refusal_shows_the_store_s_words_only_in_the_detail(node, tmp_path, mo
     assert node.stored() == {denied, other}
 
 
-def test_an_upload_may_take_longer_than_a_client_would_wait(node, tmp_path, monkeypatch):
+def test_upload_is_not_limited_by_the_timeout_for_client_reads(node, tmp_path, monkeypatch):
     name = node.push(100_000)
     monkeypatch.setattr(stores, "_TIMEOUT_S", 0.3)
     with fake_s3(tmp_path / "s3", monkeypatch) as store:
@@ -410,7 +416,7 @@ def test_an_upload_may_take_longer_than_a_client_would_wait(node, tmp_path, monk
 
 
 @pytest.mark.slow
-def test_a_node_that_may_not_delete_stores_and_heals_on_seaweedfs(node, tmp_path, monkeypatch):
+def test_node_without_delete_permission_uploads_and_heals_on_seaweedfs(node, tmp_path, monkeypatch):
     names = [node.push(PIECE_BYTES), node.upload(0), *(node.push() for _ in range(50))]
     with seaweedfs(tmp_path / "weed", monkeypatch) as url:
         node.enable(url)
@@ -451,7 +457,7 @@ def test_the_files_of_a_repository_that_was_purged_from_the_archive_stay_out_of_
     assert not node.piece(name, "archive").exists()
 
 
-def test_a_base_brings_back_a_merged_pack_that_an_expiry_took_before_it(node, tmp_path):
+def test_merged_pack_expired_from_the_archive_is_restored_by_the_next_base_backup(node, tmp_path):
     parts = node.push(), node.push()
     node.enable(backup=True)
     merged = node.merge(*parts)
@@ -471,7 +477,7 @@ def test_a_base_brings_back_a_merged_pack_that_an_expiry_took_before_it(node, tm
     node.check_restores()
 
 
-def test_a_backup_that_begins_after_the_tier_takes_evicted_files_from_it(node):
+def test_backup_enabled_after_the_tier_reads_evicted_files_from_the_tier(node):
     names = node.push(), node.upload(), node.push(PIECE_BYTES // 2 + 1)
     node.enable().run()
     node.evict(*names)
@@ -489,7 +495,7 @@ def test_a_backup_that_begins_after_the_tier_takes_evicted_files_from_it(node):
     node.check_restores()
 
 
-def test_a_lost_stored_file_refuses_no_backup_request_and_is_reported_until_the_purge(node):
+def test_lost_tier_file_does_not_block_backups_and_is_reported_until_the_purge(node):
     name = node.push()
     node.enable(backup=True).run()
     led = back_up(node.lead(open_tier=lambda: node.tier), base=True)
@@ -507,7 +513,7 @@ def test_a_lost_stored_file_refuses_no_backup_request_and_is_reported_until_the_
 # ---- the check
 
 
-def test_the_check_replaces_missing_marked_and_damaged_copies_from_disk_or_archive(node):
+def test_tier_check_replaces_missing_expired_and_damaged_copies_from_disk_or_archive(node):
     names = [make() for make in (node.push, node.upload) for _ in range(8)]
     node.enable(backup=True).run()
     node.evict(*names[::2])
@@ -561,7 +567,7 @@ def test_a_follower_reports_a_loss_after_a_load_and_until_the_purge(tmp_path, no
     assert not node.tasks.report().check.lost_files
 
 
-def test_a_push_of_the_same_bytes_to_a_new_repository_ends_the_loss_at_once(node):
+def test_push_of_the_same_pack_to_a_new_repository_clears_the_loss_at_once(node):
     """The operator who replaces a repository must not be told that the new one is lost too."""
     name = node.push()
     node.enable(backup=True).run()
@@ -593,7 +599,7 @@ def test_a_file_is_not_called_lost_while_the_archive_fails(node):
     assert node.has(node.tier, name)
 
 
-def test_the_check_does_not_bring_back_a_file_that_no_repository_has(node):
+def test_tier_check_does_not_upload_a_file_that_no_repository_uses(node):
     parts = node.push(), node.push()
     node.enable().run()
     node.merge(*parts)
@@ -602,7 +608,7 @@ def test_the_check_does_not_bring_back_a_file_that_no_repository_has(node):
     assert not node.piece(parts[0]).exists()
 
 
-def test_an_id_is_restored_only_where_no_other_tier_and_no_backup_is(node, tmp_path):
+def test_tier_id_is_restored_only_to_a_location_without_another_tier_or_a_backup(node, tmp_path):
     node.enable(backup=True)
     for store in (node.tier, TierStore.open(node.backup.url)):
         with pytest.raises(ArchiveUnusable):

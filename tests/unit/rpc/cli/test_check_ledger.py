@@ -12,7 +12,7 @@ from quorepo.rpc.cli.cluster.check.workload import Workload
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
 
 
-def test_a_missing_push_is_stale_only_once_it_is_known_to_be_stored():
+def test_read_missing_a_push_counts_as_stale_only_once_the_push_is_known_to_be_stored():
     branch, reads = Branch("b", b"0" * 40), StaleReads()
     branch.append(b"1" * 40)
     branch.acknowledge(1)
@@ -38,7 +38,7 @@ def test_an_outage_lasts_only_while_all_listeners_wait():
     assert (outage.longest_s, outage.is_ongoing()) == (3, False)
 
 
-def test_a_shared_address_is_no_node_and_an_unencrypted_one_gets_no_token():
+def test_shared_url_is_not_checked_per_node_and_plain_http_url_is_skipped():
     urls = {"a": "https://lb.invalid", "b": "https://lb.invalid", "c": "http://c.invalid"}
     nodes = [
         SimpleNamespace(name=name, http_url=url, member="voter", draining=False)
@@ -59,7 +59,7 @@ def test_a_valid_pack_must_contain_the_wanted_commit():
 
 
 @pytest.mark.parametrize("answer", [b"", b"<html>Log in</html>", encode(b"# service\n") + FLUSH])
-def test_an_answer_without_refs_is_a_failure_and_no_stale_read(answer):
+def test_response_without_refs_raises_request_failed(answer):
     with pytest.raises(protocol.RequestFailed):
         protocol.parse_refs(answer)
 
@@ -89,7 +89,7 @@ def report_of_outage(places, limit_s, *, fails=True):
         (["n1", "n2", "lb"], 30, ["cluster", "lb"]),
     ],
 )
-def test_a_long_outage_fails_the_check_unless_it_is_one_nodes(places, limit_s, blamed):
+def test_long_outage_fails_the_check_unless_it_affects_only_one_node(places, limit_s, blamed):
     report = report_of_outage(places, limit_s)
     assert [one.partition(":")[0] for one in report["problems"]] == blamed
     assert report["verdict"] == ("failed" if blamed else "passed")
@@ -98,6 +98,6 @@ def test_a_long_outage_fails_the_check_unless_it_is_one_nodes(places, limit_s, b
 @pytest.mark.parametrize(
     ("fails", "remark"), [(True, ""), (False, " (longest wait; no push failed)")]
 )
-def test_an_outage_without_a_failure_is_called_a_wait(capsys, fails, remark):
+def test_outage_without_a_failed_push_is_reported_as_a_wait(capsys, fails, remark):
     print_report(report_of_outage(["n1"], 30, fails=fails) | {"skipped": []})
     assert f"longest outage: cluster 0 s, n1 40 s{remark}, n2 0 s" in capsys.readouterr().out

@@ -44,7 +44,7 @@ def test_status_as_json_has_nodes_and_groups_with_leaders_by_name(run: Run) -> N
     assert second["leader"] is None
 
 
-def test_status_as_a_table_names_what_is_wrong(run: Run) -> None:
+def test_status_table_names_the_problems(run: Run) -> None:
     result = run("status")
     assert result.exit_code == 0
     assert "not reachable" in result.stdout
@@ -68,14 +68,14 @@ def test_hints_of_status_fit_80_columns_and_keep_commands_whole(run: Run) -> Non
         (NotFound("no x; nothing was changed"), "quorepo: no x"),
     ],
 )
-def test_the_kind_of_a_missing_thing_chooses_the_hint(
+def test_not_found_hint_depends_on_the_kind_of_missing_resource(
     run: Run, stub: Stub, command: tuple[str, ...], error: NotFound, ending: str
 ) -> None:
     stub.error = error
     assert run(*command).stderr.splitlines()[-1] == ending
 
 
-def test_the_numbers_of_a_plan_choose_the_hint() -> None:
+def test_hint_for_an_impossible_plan_depends_on_its_failure_tolerance() -> None:
     plan = cluster_pb2.MembershipPlan(impossible=["any words"])
     for tolerates, hint in (0, ""), (-1, "quorepo cluster health"):
         plan.groups.add().before.tolerates = tolerates
@@ -102,7 +102,7 @@ def test_the_token_may_come_from_a_file(run: Run, tmp_path: Path) -> None:
     assert "cannot read the token file" in result.stderr
 
 
-def test_without_a_token_nothing_is_tried(run: Run, stub: Stub) -> None:
+def test_command_without_a_token_exits_2_and_sends_no_request(run: Run, stub: Stub) -> None:
     result = run("repo", "list", QUOREPO_TOKEN="")
     assert result.exit_code == 2
     assert "nothing was tried" in result.stderr
@@ -128,7 +128,7 @@ def test_a_repository_is_created_shown_and_deleted(run: Run, stub: Stub) -> None
     assert (result.exit_code, result.stdout) == (0, "deleted team/r0\n")
 
 
-def test_repo_info_explains_its_raw_values_in_lines_of_their_own(run: Run) -> None:
+def test_repo_info_adds_human_readable_lines_only_to_the_table(run: Run) -> None:
     lines = [" ".join(line.split()) for line in run("repo", "info", "team/r0").stdout.splitlines()]
     assert {"pack_bytes 3145728", "lfs_bytes 1536", "past_open False"} <= set(lines)
     assert lines[-2:] == [
@@ -138,7 +138,7 @@ def test_repo_info_explains_its_raw_values_in_lines_of_their_own(run: Run) -> No
     assert "size" not in json.loads(run("repo", "info", "team/r0", "-o", "json").stdout)
 
 
-def test_deleting_asks_and_never_assumes(run: Run, stub: Stub) -> None:
+def test_repo_delete_without_confirmation_is_refused(run: Run, stub: Stub) -> None:
     result = run("repo", "delete", "team/r0")
     assert result.exit_code == 5
     assert "nothing was changed" in result.stderr
@@ -146,7 +146,9 @@ def test_deleting_asks_and_never_assumes(run: Run, stub: Stub) -> None:
     assert [type(request).__name__ for request in stub.requests] == ["GetRepositoryRequest"]
 
 
-def test_a_wrong_name_is_told_before_anything_is_asked(run: Run, stub: Stub) -> None:
+def test_deleting_a_missing_repository_fails_before_the_confirmation_prompt(
+    run: Run, stub: Stub
+) -> None:
     stub.error = NotFound("repository 'x' does not exist")
     for command in (("repo", "delete", "x"), ("repo", "rm", "x")):
         result = run(*command)
@@ -169,7 +171,7 @@ def test_a_wrong_name_is_told_before_anything_is_asked(run: Run, stub: Stub) -> 
         (OutcomeUnknown("the outcome is not known"), 4, "--request-id"),
     ],
 )
-def test_each_failure_has_its_exit_code_and_words(
+def test_each_api_error_has_its_exit_code_and_message(
     run: Run, stub: Stub, error: QuorepoError, code: int, words: str
 ) -> None:
     stub.error = error
@@ -179,7 +181,9 @@ def test_each_failure_has_its_exit_code_and_words(
     assert result.stdout == ""
 
 
-def test_a_request_whose_outcome_is_unknown_can_be_repeated(run: Run, stub: Stub) -> None:
+def test_request_with_unknown_outcome_can_be_retried_with_its_request_id(
+    run: Run, stub: Stub
+) -> None:
     stub.error = OutcomeUnknown("the outcome is not known")
     result = run("repo", "delete", "x", "--yes", "--timeout", "1")
     request_id = stub.requests[-1].request_id
@@ -189,7 +193,7 @@ def test_a_request_whose_outcome_is_unknown_can_be_repeated(run: Run, stub: Stub
     assert stub.requests[-1].request_id == request_id
 
 
-def test_a_connection_that_breaks_off_is_unknown_only_for_changes(run: Run, stub: Stub) -> None:
+def test_broken_connection_is_an_unknown_outcome_only_for_writes(run: Run, stub: Stub) -> None:
     stub.code = grpc.StatusCode.UNAVAILABLE
     assert run("repo", "create", "x", "--timeout", "1").exit_code == 4
     result = run("repo", "info", "x", "--timeout", "1")
@@ -201,14 +205,14 @@ def test_a_connection_that_breaks_off_is_unknown_only_for_changes(run: Run, stub
     ("command", "writes"),
     [("api GetRepository", False), ("api CreateRepository", True), ("top --once", False)],
 )
-def test_a_command_that_can_also_write_has_a_conclusion_only_then(run, stub, command, writes):
+def test_error_says_nothing_was_changed_only_if_the_invocation_writes(run, stub, command, writes):
     stub.error = NotFound("no x")
     result = run(*command.split())
     assert result.stderr.startswith("quorepo: ")
     assert ("nothing was changed" in result.stderr) == writes
 
 
-def test_nobody_there_is_certain(run: Run) -> None:
+def test_refused_connection_exits_3_and_says_nothing_was_changed(run: Run) -> None:
     result = run("repo", "create", "x", "--endpoint", "127.0.0.1:1", "--timeout", "0.3")
     assert result.exit_code == 3
     assert (
@@ -218,7 +222,7 @@ def test_nobody_there_is_certain(run: Run) -> None:
 
 
 @pytest.mark.parametrize("command", ["status", "node list", "cluster health"])
-def test_a_silent_machine_does_not_cost_a_probe_its_whole_timeout(run, monkeypatch, command):
+def test_unresponsive_endpoint_fails_long_before_the_command_timeout(run, monkeypatch, command):
     monkeypatch.setattr("quorepo.rpc.client.synchronous.transport._SILENCE_S", 0.1)
     monkeypatch.setattr("quorepo.rpc.client.synchronous.transport._SLOW_LINK_S", 1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -228,20 +232,22 @@ def test_a_silent_machine_does_not_cost_a_probe_its_whole_timeout(run, monkeypat
     assert f"no node answers at {endpoint} (timed out)" in result.stderr
 
 
-def test_wrong_usage_is_code_2(run: Run) -> None:
+def test_usage_error_exits_2(run: Run) -> None:
     assert run("repo", "create").exit_code == 2
     assert run("nothing").exit_code == 2
     assert run("repo", "create", "x", "--request-id", "no-uuid").exit_code == 2
 
 
-def test_version_and_serve_report_what_they_are_told(run: Run, tmp_path: Path) -> None:
+def test_version_prints_the_version_and_serve_without_config_exits_78(
+    run: Run, tmp_path: Path
+) -> None:
     assert run("version").stdout.startswith("quorepo ")
     assert "python" in json.loads(run("version", "-o", "json").stdout)
     result = run("serve", "--config", str(tmp_path / "absent.toml"))
     assert result.exit_code == 78
 
 
-def test_an_interrupt_ends_with_130(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keyboard_interrupt_exits_130(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(**_: object) -> None:
         raise KeyboardInterrupt
 
@@ -252,7 +258,7 @@ def test_an_interrupt_ends_with_130(monkeypatch: pytest.MonkeyPatch) -> None:
     assert caught.value.code == 130
 
 
-def test_a_token_that_ends_during_a_change_of_members_does_not_deny_the_change(stub: Stub) -> None:
+def test_token_expiry_during_a_membership_change_says_the_change_continues(stub: Stub) -> None:
     stub.error = Unauthenticated("the credential has expired")
     change = cluster_pb2.MembershipChange(change_id="1" * 32, kind="add", node="n4")
     with pytest.MonkeyPatch.context() as patch:
@@ -273,7 +279,9 @@ def test_a_token_that_ends_during_a_change_of_members_does_not_deny_the_change(s
         (QuorepoError("internal error"), "internal error"),
     ],
 )
-def test_the_conclusion_decides_whether_nothing_was_changed(run, stub, error, printed):
+def test_nothing_was_changed_is_appended_only_to_errors_without_a_conclusion(
+    run, stub, error, printed
+):
     stub.error = error
     assert run("repo", "delete", "x").stderr.splitlines()[0] == f"quorepo: {printed}"
 
@@ -286,7 +294,7 @@ def test_a_failed_read_does_not_say_that_nothing_was_changed(run, stub, command)
         assert (result.exit_code, result.stderr) == (1, f"quorepo: {printed}\n")
 
 
-def test_a_change_of_members_is_followed_at_the_first_node_that_serves(stub, monkeypatch):
+def test_membership_change_is_polled_at_the_first_serving_node(stub, monkeypatch):
     monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
     change = cluster_pb2.MembershipChange(change_id="1" * 32, kind="remove", node="n4")
     with serving() as other:
@@ -298,7 +306,7 @@ def test_a_change_of_members_is_followed_at_the_first_node_that_serves(stub, mon
     assert (len(stub.requests), other.requests) == (2, [])
 
 
-def test_a_change_that_still_waits_is_not_shown_as_complete(stub, monkeypatch, capsys):
+def test_unfinished_membership_change_shows_at_most_99_percent(stub, monkeypatch, capsys):
     monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
     change = cluster_pb2.MembershipChange(
         change_id="1" * 32, kind="remove", node="n4", catch_up={"percent": 100}
@@ -309,7 +317,7 @@ def test_a_change_that_still_waits_is_not_shown_as_complete(stub, monkeypatch, c
     assert "(99 %)" in capsys.readouterr().err
 
 
-def test_a_change_that_no_node_tells_of_any_more_is_said_to_go_on(stub, monkeypatch):
+def test_losing_all_nodes_during_a_membership_change_exits_with_unknown_outcome(stub, monkeypatch):
     monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
     change = cluster_pb2.MembershipChange(change_id="1" * 32, kind="add", node="n4")
     stub.code = grpc.StatusCode.UNAVAILABLE
@@ -337,7 +345,9 @@ def test_the_client_promotes_demotes_and_cancels(stub):
     assert (promote.force, demote.force, demote.confirm_cluster) == (False, True, "c1")
 
 
-def test_the_environments_token_overrides_a_context_unless_it_is_named(run, stub, tmp_path):
+def test_environment_token_overrides_the_context_unless_the_context_option_is_given(
+    run, stub, tmp_path
+):
     token_file = tmp_path / "token"
     token_file.write_text(TOKEN)
     options = ("--endpoint", stub.address, "--token-file", str(token_file), "--use")

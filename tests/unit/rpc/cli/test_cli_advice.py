@@ -76,7 +76,7 @@ def test_finish_upgrade_fails_if_the_level_did_not_rise_as_planned(run, monkeypa
         ((1, 1, 0), "n3 run an older quorepo, so newer features are refused"),
     ],
 )
-def test_node_list_says_what_an_older_release_means(run, monkeypatch, levels, words):
+def test_node_list_warns_about_nodes_on_an_older_release(run, monkeypatch, levels, words):
     answer = cluster_pb2.ListNodesResponse()
     for number, level in enumerate(levels, 1):
         answer.nodes.add(name=f"n{number}", member="voter", version="0.1", level=BASE_LEVEL + level)
@@ -85,13 +85,13 @@ def test_node_list_says_what_an_older_release_means(run, monkeypatch, levels, wo
     assert words in line
 
 
-def test_check_does_not_blame_the_folder_for_a_held_level():
+def test_check_advises_cluster_health_when_the_feature_level_is_held():
     error = errors.ApiError("level 15 is held by n2", metadata={"next_step": FINISH_UPGRADE})
     assert _setup_failure(error, MagicMock(), "check").next_step == "quorepo cluster health"
 
 
 @pytest.mark.parametrize(("problem", "code"), [("", 0), ("is not reachable", 7)])
-def test_evict_is_partly_done_without_a_member(run, monkeypatch, problem, code):
+def test_evict_exits_as_partly_done_if_a_member_is_unreachable(run, monkeypatch, problem, code):
     client_of(monkeypatch, "tier.command").tier.evict.return_value = [
         from_message(NodeEviction, tier_pb2.NodeEviction(node="n1", reachable=True)),
         from_message(NodeEviction, tier_pb2.NodeEviction(node="n2", problem=problem)),
@@ -141,7 +141,7 @@ def test_check_fails_for_a_member_that_has_never_run(run, monkeypatch):
         ({"folder": MirrorFolder()}, {"has_diverged": True}, "save what only app has"),
     ],
 )
-def test_a_mirror_is_listed_with_its_problem_and_advice(run, monkeypatch, settings, problem, words):
+def test_mirror_list_shows_each_problem_with_advice(run, monkeypatch, settings, problem, words):
     status = dataclasses.replace(MirrorStatus(None, None, "", False, (), 0, "", "", ""), **problem)
     mirror = dataclasses.replace(Mirror("app", URL, "pull", (), False, 60, "a", status), **settings)
     client_of(monkeypatch, "mirror").mirrors.list.return_value = [mirror]

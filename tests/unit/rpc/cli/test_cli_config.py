@@ -41,7 +41,7 @@ def test_every_value_is_shown_with_where_it_came_from(run: Run, config: Path) ->
     assert "workers.queue_max" not in table
 
 
-def test_the_environment_is_as_good_as_the_file(config: Path) -> None:
+def test_environment_variables_set_configuration_keys(config: Path) -> None:
     loaded = load_config(
         config,
         {
@@ -68,7 +68,7 @@ def test_the_environment_is_as_good_as_the_file(config: Path) -> None:
         ("QUOREPO_WORKERS__COUNT", "many", "workers.count"),
     ],
 )
-def test_a_mistake_of_the_environment_is_told_to_be_one(
+def test_error_in_an_environment_variable_names_the_variable(
     config: Path, variable: str, value: str, words: str
 ) -> None:
     with pytest.raises(ConfigError) as caught:
@@ -77,7 +77,7 @@ def test_a_mistake_of_the_environment_is_told_to_be_one(
     assert f"(environment: {variable})" in str(caught.value)
 
 
-def test_validate_tells_every_reason_and_has_an_exit_code(run: Run, config: Path) -> None:
+def test_validate_reports_each_problem_and_exits_6(run: Run, config: Path) -> None:
     good = run("config", "validate", "--config", str(config), "--files")
     assert (good.exit_code, good.stdout) == (0, f"{config}: good\n")
     (config.parent.parent / "secrets" / "tokens").chmod(0o644)
@@ -99,7 +99,7 @@ def test_validate_tells_every_reason_and_has_an_exit_code(run: Run, config: Path
     assert "cannot read" in absent.stdout
 
 
-def test_validate_says_that_a_first_archive_needs_a_key(run: Run, config: Path) -> None:
+def test_validate_warns_that_a_new_backup_archive_needs_a_key(run: Run, config: Path) -> None:
     def says_so(allowed: str) -> bool:
         backup = {"QUOREPO_BACKUP__URL": "file:///a", "QUOREPO_BACKUP__ALLOW_UNENCRYPTED": allowed}
         result = run("config", "validate", "--config", str(config), **backup)
@@ -109,7 +109,7 @@ def test_validate_says_that_a_first_archive_needs_a_key(run: Run, config: Path) 
     assert (says_so("false"), says_so("true")) == (True, False)
 
 
-def test_the_key_that_ssh_derives_from_is_checked(run: Run, config: Path) -> None:
+def test_validate_checks_the_ca_key_when_ssh_is_enabled(run: Run, config: Path) -> None:
     key = config.parent / "later.key"
     arguments = ("config", "validate", "--config", str(config), "--files")
     ssh = {"QUOREPO_LISTEN__SSH": "127.0.0.1:7429", "QUOREPO_CLUSTER__TLS__CA_KEY_FILE": str(key)}
@@ -121,7 +121,7 @@ def test_the_key_that_ssh_derives_from_is_checked(run: Run, config: Path) -> Non
     assert "ca_key_file" in result.stdout
 
 
-def test_the_schema_knows_every_section(run: Run) -> None:
+def test_schema_lists_the_sections_and_forbids_unknown_keys(run: Run) -> None:
     document = json.loads(run("config", "schema").stdout)
     assert {"node", "cluster", "listen", "auth", "storage"} <= set(document["properties"])
     assert document["additionalProperties"] is False

@@ -49,7 +49,9 @@ def modes(folder: Path) -> dict[str, int]:
         (["--join", "n1:7423"], {"quorepo.toml"}),
     ],
 )
-def test_what_init_writes_is_a_node(tmp_path: Path, options: list[str], files: set[str]) -> None:
+def test_init_writes_a_loadable_config_and_private_secret_files(
+    tmp_path: Path, options: list[str], files: set[str]
+) -> None:
     result = command("init", tmp_path / "node", "--name", "n1", "--advertise", "n1", *options)
     assert result.exit_code == 0, result.output
     found = modes(tmp_path / "node")
@@ -73,7 +75,7 @@ def test_what_init_writes_is_a_node(tmp_path: Path, options: list[str], files: s
 
 
 @pytest.mark.parametrize("host", ["git.example.com", "[fd00::1]"])
-def test_a_public_url_sets_what_the_manual_gives_an_existing_cluster(tmp_path, host):
+def test_init_with_public_url_writes_the_settings_that_the_manual_documents(tmp_path, host):
     command("init", tmp_path, "--join", "n1:7423", "--public-url", f"https://{host}:7420")
     written = tomllib.loads((tmp_path / "quorepo.toml").read_text().replace("# ssh", "ssh"))
     [(_, block)] = blocks(section("name"))
@@ -97,9 +99,7 @@ def test_a_public_url_sets_what_the_manual_gives_an_existing_cluster(tmp_path, h
         (["--bootstrap", "--public-url", "https://ada:secret@git"], "takes no user"),
     ],
 )
-def test_init_leaves_nothing_behind_when_it_makes_no_node(
-    tmp_path: Path, options: list[str], words: str
-) -> None:
+def test_failed_init_leaves_no_files(tmp_path: Path, options: list[str], words: str) -> None:
     result = command("init", tmp_path / "node", *options)
     assert result.exit_code == 2
     assert words in result.output
@@ -169,7 +169,7 @@ def test_certificates_are_shown_renewed_and_issued(tmp_path: Path) -> None:
     assert "cannot read cluster.tls.ca_key_file" in lost.output
 
 
-def test_a_certificate_that_ends_is_told_and_renewed_at_the_start(tmp_path: Path) -> None:
+def test_expiring_certificate_is_reported_and_renewed_at_startup(tmp_path: Path) -> None:
     config = load_config(bootstrapped(tmp_path))
     files = tls_files(config)
     now = datetime.datetime.now(datetime.UTC)
@@ -185,7 +185,7 @@ def test_a_certificate_that_ends_is_told_and_renewed_at_the_start(tmp_path: Path
     load_peer_credentials(config)
 
 
-def test_enrolment_is_refused_over_what_is_not_its_own(tmp_path: Path) -> None:
+def test_enrolment_is_refused_with_a_keyless_ca_or_another_clusters_secret(tmp_path: Path) -> None:
     config = load_config(bootstrapped(tmp_path))
     files = tls_files(config)
     now = datetime.datetime.now(datetime.UTC)
@@ -224,7 +224,7 @@ def test_founding_nodes_copied_from_one_folder_accept_each_other(tmp_path: Path)
         assert load_peer_credentials(configs[name]).node == name
 
 
-def test_the_healthcheck_says_no_for_a_node_that_is_down(
+def test_healthcheck_exits_1_for_a_stopped_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = bootstrapped(tmp_path)
@@ -232,7 +232,7 @@ def test_the_healthcheck_says_no_for_a_node_that_is_down(
     assert healthcheck() == 1
 
 
-def test_a_token_goes_to_a_file_of_ones_own(stub: Stub, run: Run, tmp_path: Path) -> None:
+def test_join_token_is_written_to_a_new_private_file(stub: Stub, run: Run, tmp_path: Path) -> None:
     path = tmp_path / "join-token"
     result = run("node", "token", "--node", "n4", "--ttl", "30m", "--file", str(path))
     assert result.exit_code == 0, result.output

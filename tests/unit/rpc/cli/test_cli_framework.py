@@ -69,13 +69,13 @@ def test_yaml_and_json_are_the_same_document(run: Run, command: tuple[str, ...])
     assert run("-o", "yaml", *command).stdout == as_yaml.stdout
 
 
-def test_a_group_lists_whole_sentences(run: Run) -> None:
+def test_group_help_does_not_truncate_command_summaries(run: Run) -> None:
     listed = " ".join(run("cluster", "--help").stdout.partition("Commands:")[2].split())
     assert "events and audited changes." in listed
     assert "..." not in listed
 
 
-def test_nothing_is_coloured_where_nobody_looks(run: Run) -> None:
+def test_output_is_not_coloured_without_a_terminal(run: Run) -> None:
     for environment in ({"NO_COLOR": "1"}, {"NO_COLOR": None}):
         assert "\x1b" not in run("status", **environment).output
 
@@ -98,7 +98,7 @@ def test_tables_have_no_blanks_at_the_end_of_a_line(run: Run) -> None:
         (("upgrade",), "quorepo cluster finish-upgrade?"),
     ],
 )
-def test_an_unknown_command_is_answered_with_the_nearest(
+def test_unknown_command_suggests_the_closest_command(
     run: Run, typed: tuple[str, ...], meant: str
 ) -> None:
     result = run(*typed)
@@ -107,7 +107,7 @@ def test_an_unknown_command_is_answered_with_the_nearest(
     assert meant in result.stderr.replace("root", "quorepo")
 
 
-def test_a_command_of_another_group_is_named_after_this_groups_own(run: Run) -> None:
+def test_command_in_the_wrong_group_suggests_the_right_group(run: Run) -> None:
     said = run("cluster", "drain").stderr.replace("root", "quorepo")
     assert re.search(r"available: .*health.*; did you mean quorepo node drain\?", said)
 
@@ -125,7 +125,7 @@ def test_a_word_that_resembles_no_command_gets_the_list_and_no_guess(run: Run) -
         (("help", "repo", "delete", "team/app", "--yes"), ("repo", "delete")),
     ],
 )
-def test_help_as_a_word_shows_the_help_and_runs_nothing(
+def test_help_subcommand_shows_help_and_runs_nothing(
     run: Run, typed: tuple[str, ...], meant: tuple[str, ...]
 ) -> None:
     result = run(*typed)
@@ -202,7 +202,7 @@ def test_the_list_says_that_the_current_context_is_missing(
     assert "'typo' does not exist" in run("context", "list").stderr
 
 
-def test_a_context_is_all_that_a_command_needs(
+def test_saved_context_supplies_the_endpoint_and_token(
     run: Run, stub: Stub, token_file: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     add(run, "test", stub.address, token_file=token_file)
@@ -239,7 +239,7 @@ def test_the_token_of_a_context_goes_to_its_own_nodes_only(
     assert bare(run, "status", "--endpoint", stub.address, "--context", "prod") == 0
 
 
-def test_a_context_that_is_not_there_is_told_with_the_nearest(run: Run, token_file: Path) -> None:
+def test_unknown_context_suggests_the_closest_name(run: Run, token_file: Path) -> None:
     add(run, "production", "127.0.0.1:1", token_file=token_file)
     result = run("--context", "prodution", "status")
     assert result.exit_code == 2
@@ -248,7 +248,7 @@ def test_a_context_that_is_not_there_is_told_with_the_nearest(run: Run, token_fi
     assert run("context", "add", "../x", "--endpoint", "h:1").exit_code == 2
 
 
-def test_a_damaged_file_of_contexts_is_said_to_be_so(run: Run, tmp_path: Path) -> None:
+def test_corrupt_contexts_file_is_reported_with_its_path(run: Run, tmp_path: Path) -> None:
     path = tmp_path / "home" / "quorepo" / "contexts.json"
     path.parent.mkdir(parents=True)
     path.write_text("{")
@@ -289,7 +289,7 @@ def test_another_machine_gets_no_token_without_tls(run: Run) -> None:
     assert "--ca-file" in result.stderr
 
 
-def test_tls_with_the_ca_of_the_cluster(tmp_path: Path) -> None:
+def test_certificate_of_the_cluster_ca_for_another_host_name_is_refused(tmp_path: Path) -> None:
     ca = authority()
     issued = issue_certificate(ca, "n1", now())
     credentials = grpc.ssl_server_credentials([(issued.key_pem, issued.certificate_pem)])
@@ -312,7 +312,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_a_dangerous_question_is_answered_by_the_name_of_the_cluster_only(
+def test_dangerous_command_needs_force_and_the_typed_cluster_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refusal(*, force: bool, typed: str | None) -> str:
@@ -332,7 +332,7 @@ def test_a_dangerous_question_is_answered_by_the_name_of_the_cluster_only(
     confirm_by_name("the quorum is lost", "blue", force=True, typed=None, again="")
 
 
-def test_a_no_is_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_declined_confirmation_exits_5(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal())
     monkeypatch.setattr(click, "confirm", lambda *_, **__: False)
     with pytest.raises(Failure) as caught:
@@ -354,7 +354,7 @@ def test_the_table_of_contexts_marks_the_current_one(run: Run, token_file: Path)
 # ---- progress and completion
 
 
-def test_progress_in_a_log_is_a_line_per_phase_and_at_its_end(
+def test_progress_without_a_terminal_prints_a_line_at_each_phase_start_and_end(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with progress("adding n4", in_bytes=True) as advance:
@@ -370,7 +370,7 @@ def test_progress_in_a_log_is_a_line_per_phase_and_at_its_end(
     ]
 
 
-def test_progress_on_a_terminal_is_a_bar_whose_text_stays_text(monkeypatch) -> None:
+def test_progress_bar_on_a_terminal_shows_brackets_literally(monkeypatch) -> None:
     terminal = io.StringIO()
     terminal.isatty = lambda: True
     monkeypatch.setattr(sys, "stderr", terminal)
@@ -406,7 +406,7 @@ def completed(stub: Stub, home: Path, words: str) -> list[str]:
     return [line.partition(",")[2] for line in process.stdout.splitlines() if line]
 
 
-def test_repositories_contexts_and_commands_are_completed(
+def test_shell_completion_offers_repositories_contexts_and_commands(
     run: Run, stub: Stub, tmp_path: Path, token_file: Path
 ) -> None:
     add(run, "production", "127.0.0.1:1", token_file=token_file)
@@ -418,7 +418,9 @@ def test_repositories_contexts_and_commands_are_completed(
     assert completed(stub, home, "repo info team/") == []
 
 
-def test_methods_and_nodes_are_completed(stub: Stub, tmp_path: Path, monkeypatch) -> None:
+def test_shell_completion_offers_api_methods_and_nodes(
+    stub: Stub, tmp_path: Path, monkeypatch
+) -> None:
     monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
 
@@ -435,7 +437,7 @@ def test_methods_and_nodes_are_completed(stub: Stub, tmp_path: Path, monkeypatch
 # ---- documentation
 
 
-def test_the_reference_is_current() -> None:
+def test_generated_cli_reference_is_up_to_date() -> None:
     written = (Path(__file__).resolve().parents[4] / "docs" / "cli.md").read_text()
     # In a new process, because click keeps the help option that a command got at its first use.
     printed = subprocess.check_output([sys.executable, "-m", "quorepo.rpc.cli.reference"])

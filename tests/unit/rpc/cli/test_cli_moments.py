@@ -23,7 +23,7 @@ def local_zone():
     time.tzset()
 
 
-def test_every_form_is_understood(local_zone):
+def test_relative_and_absolute_time_formats_are_parsed(local_zone):
     local_zone("EET-2")
     expected = {
         "now": "31 12:00",
@@ -85,7 +85,7 @@ def test_every_form_is_understood(local_zone):
         "1894716245000",
     ],
 )
-def test_a_date_is_read_as_other_programs_print_it(text, local_zone):
+def test_dates_printed_by_git_and_other_tools_are_parsed(text, local_zone):
     local_zone("CST-8")
     assert parse_moment(text, NOW) == datetime(2030, 1, 15, 14, 4, 5, tzinfo=UTC)
 
@@ -126,14 +126,14 @@ def test_malformed_time_is_refused_at_every_hour(text):
         ("2030-01-15-05:00", "a time of day or an offset"),
     ],
 )
-def test_a_time_with_two_meanings_is_refused_by_name(text, cause, local_zone):
+def test_ambiguous_time_is_refused_with_its_cause(text, cause, local_zone):
     local_zone(BERLIN)
     with pytest.raises(ValueError, match=cause):
         parse_moment(text)
 
 
 @pytest.mark.parametrize("text", ["11:15 (UTC)", "11:15Z", "yesterday 14:00+01:00"])
-def test_a_time_without_a_date_is_refused_while_its_zone_has_another_day(text, local_zone):
+def test_time_without_a_date_is_refused_if_its_zone_is_on_another_day(text, local_zone):
     local_zone("NZDT-13")
     with pytest.raises(ValueError, match="2030-02-01 here, but 2030-01-31 in its zone"):
         parse_moment(text, NOW)
@@ -163,7 +163,7 @@ def test_lengths_of_time_and_sizes_are_understood():
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "1.000", "1,5GB", "1,500MB", "1Mbit", "9999PiB"])
-def test_a_size_that_is_not_clear_is_refused(text):
+def test_ambiguous_or_invalid_size_is_refused(text):
     with pytest.raises(click.BadParameter, match=re.escape(repr(text))):
         Size()(text)
 
@@ -177,7 +177,7 @@ def options(command=root, words=()):
             yield from options(command.get_command(context, name), (*words, name))
 
 
-def test_no_option_has_a_parser_of_its_own():
+def test_size_time_and_duration_options_use_the_shared_parameter_types():
     kinds = {
         r"bytes|size": Size,
         r"--(at|since|until|before|after)$": PointInTime,
@@ -203,13 +203,13 @@ def test_no_option_has_a_parser_of_its_own():
         *(f"repo prune app --grace {grace}" for grace in ("14", "6m")),
     ],
 )
-def test_a_unit_is_never_guessed_where_that_deletes_data(line):
+def test_ambiguous_duration_is_refused_by_commands_that_delete_data(line):
     result = CliRunner().invoke(root, line.split())
     assert result.exit_code == 2
     assert re.search("30d.*6mo.*6min", result.output)
 
 
-def test_a_clear_unit_is_taken_where_data_is_deleted():
+def test_unambiguous_duration_is_accepted_by_commands_that_delete_data():
     types = {line: option.type for line, option in options()}
     kept = {"6min": 360, "30s": 30, "1h30m": 5400, "86400": 86_400, "1440m": 86_400}
     assert {text: types["backup expire --keep"](text) for text in kept} == kept

@@ -104,14 +104,16 @@ def test_a_narrow_table_does_not_break_the_id_of_the_cluster(run, monkeypatch):
     assert run("status").stdout.startswith(f"Cluster {status.cluster_id}, as {NAMES[0]} sees it\n")
 
 
-def test_a_node_without_a_leader_is_called_that(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_shows_no_leader_for_a_leaderless_node(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tell(monkeypatch, answer(node(NAMES[0], ready=False), leader=""))
     (line,) = [row for row in run("status").stdout.splitlines() if row.startswith(f" {NAMES[0]} ")]
     assert "no leader" in line
     assert "serving" not in line
 
 
-def test_a_leader_is_not_said_to_catch_up(run, monkeypatch):
+def test_status_shows_an_unready_leader_as_waiting_for_a_majority(run, monkeypatch):
     tell(monkeypatch, answer(node("n1", ready=False), leader="n1"))
     assert "waits for a majority" in run("status").stdout
 
@@ -164,7 +166,9 @@ def test_wait_returns_when_the_node_serves(run: Run, monkeypatch: pytest.MonkeyP
         ({"state": "open", "node": "n3"}, 1),
     ],
 )
-def test_wait_outlasts_the_slow_start_of_a_node_with_a_join_token(run, monkeypatch, token, code):
+def test_wait_keeps_waiting_for_an_unknown_node_that_has_a_valid_join_token(
+    run, monkeypatch, token, code
+):
     tokens = cluster_pb2.ListJoinTokensResponse(tokens=[token])
     monkeypatch.setattr(Stub, "join_tokens", tokens)
     monkeypatch.setattr(node_wait, "_KNOWN_AFTER_S", -1)
@@ -173,7 +177,7 @@ def test_wait_outlasts_the_slow_start_of_a_node_with_a_join_token(run, monkeypat
     assert run("node", "wait", "n2").exit_code == code
 
 
-def test_wait_does_not_take_a_missing_answer_for_a_wrong_name(run, monkeypatch):
+def test_wait_does_not_mistake_a_failed_status_call_for_an_unknown_node(run, monkeypatch):
     away, back = (answer(node("n1"), node("n2", reachable=each)) for each in (False, True))
     silence = Failure("no node answers", exit_code=EXIT_UNAVAILABLE)
     ask = Mock(side_effect=[away, silence, back])
@@ -183,7 +187,7 @@ def test_wait_does_not_take_a_missing_answer_for_a_wrong_name(run, monkeypatch):
     assert run("node", "wait", "n2").exit_code == 0
 
 
-def test_wait_ends_with_what_is_wrong(
+def test_failed_wait_reports_the_cause_and_its_exit_code(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     tell(monkeypatch, answer(node("n1"), node("n2", reachable=False)))
@@ -228,7 +232,7 @@ def test_transfer_leader_shows_its_plan_only_in_a_dry_run(run):
     assert planned.stderr == "  1. n1 hands over\nwarning: n1 is preferred\n"
 
 
-def test_status_names_a_missing_backup_and_the_settings_that_wait(run, monkeypatch):
+def test_status_shows_a_missing_backup_and_settings_that_need_a_restart(run, monkeypatch):
     status = answer(node("n1"), leader="n1")
     status.nodes[0].needs_restart.append("backup.url")
     tell(monkeypatch, status)

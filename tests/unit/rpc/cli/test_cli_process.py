@@ -36,7 +36,7 @@ def errors_of(tmp_path):
     server.stop(None).wait()
 
 
-def test_an_argument_that_is_not_text_is_explained(errors_of):
+def test_non_utf8_argument_gets_a_clear_error(errors_of):
     said = errors_of("repo", "create", b"t/caf\xe9")
     assert said.startswith("quorepo: ")
     assert "0xe9" in said
@@ -48,7 +48,7 @@ def test_grpc_logs_a_failed_handshake_only_on_request(errors_of):
     assert ".cc:" in errors_of("repo", "list", GRPC_VERBOSITY="INFO")
 
 
-def test_names_go_to_the_systems_resolver_unless_the_user_chooses_another(errors_of):
+def test_grpc_uses_the_system_dns_resolver_unless_overridden(errors_of):
     traced = {"host": "localhost", "GRPC_VERBOSITY": "INFO", "GRPC_TRACE": "cares_resolver"}
     assert "c-ares resolver" not in errors_of("repo", "list", **traced)
     assert "c-ares resolver" in errors_of("repo", "list", **traced, GRPC_DNS_RESOLVER="ares")

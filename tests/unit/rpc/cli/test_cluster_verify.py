@@ -63,7 +63,7 @@ def verify(monkeypatch):
         pytest.param([idle(4), running(4), None], id="fell silent"),
     ],
 )
-def test_member_without_a_new_pass_is_not_verified(verify, reports):
+def test_member_without_a_new_verify_pass_is_reported_as_unreachable(verify, reports):
     code, document, _ = verify(*reports)
     assert (code, document["unreachable"]) == (3, ["n2"])
 
@@ -96,7 +96,7 @@ def test_fault_that_an_earlier_pass_healed_is_still_reported(verify):
     assert (code, [len(node["faults"]) for node in document["nodes"]]) == (0, [0, 1])
 
 
-def test_damage_ends_the_command_without_another_pass(verify):
+def test_verify_exits_on_damage_without_starting_another_pass(verify):
     code, _, started = verify(running(0), idle(1, FAULT))
     assert (code, started) == (6, 1)
 

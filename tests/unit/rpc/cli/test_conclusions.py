@@ -23,16 +23,16 @@ REFUSAL = Rejected("no x", unchanged=True)
         FatalError("no x", unchanged=True, next_step="look"),
     ],
 )
-def test_the_conclusion_stands_between_the_cause_and_the_next_step(error):
+def test_error_text_is_cause_then_nothing_was_changed_then_next_step(error):
     assert str(error) == "no x; nothing was changed; look"
 
 
 @pytest.mark.parametrize("kind", [Rejected, FatalError, Failure])
-def test_there_is_no_conclusion_by_default(kind):
+def test_error_does_not_say_nothing_was_changed_by_default(kind):
     assert str(kind("no x")) == "no x"
 
 
-def test_the_conclusion_is_in_the_message_that_other_processes_get():
+def test_nothing_was_changed_is_part_of_the_message_and_not_of_the_metadata():
     assert REFUSAL.message == "no x; nothing was changed"
     assert REFUSAL.metadata == {}
 
@@ -50,19 +50,19 @@ def test_a_failure_keeps_its_cause_apart_from_its_conclusion():
     assert failure.read_message == "no x"
 
 
-def test_other_words_replace_the_conclusion_even_in_a_read():
+def test_custom_conclusion_replaces_nothing_was_changed_even_in_a_read():
     failure = Failure("no x", unchanged=True, conclusion="y was added")
     assert failure.message == "no x; y was added"
     assert failure.read_message == failure.message
 
 
 @pytest.mark.parametrize("exit_code", [EXIT_UNKNOWN, EXIT_PARTLY])
-def test_a_failure_does_not_contradict_its_exit_code(exit_code):
+def test_unknown_or_partial_failure_never_says_nothing_was_changed(exit_code):
     assert Failure("no x", unchanged=True, exit_code=exit_code).message == "no x"
     assert Failure(f"half done: {REFUSAL}", exit_code=exit_code).message == "half done: no x"
 
 
-def test_a_read_of_an_archive_has_no_conclusion():
+def test_failed_archive_read_does_not_say_nothing_was_changed():
     with pytest.raises(Failure) as caught, only_reading(), archive_failures():
         raise Rejected("no x", unchanged=True)
     assert caught.value.message == "no x"

@@ -48,7 +48,7 @@ SECRETS = [
         ("the cluster 31b0e3c8-60b7 on n1", "the cluster 31b0e3c8-60b7 on n1"),
     ],
 )
-def test_what_looks_like_a_secret_is_taken_out(text: str, left: str) -> None:
+def test_scrubber_removes_text_that_looks_like_a_secret(text: str, left: str) -> None:
     assert Scrubber(["admin-secret-1", "short", ""]).clean(text) == left
 
 
@@ -86,7 +86,9 @@ def contents(path: Path) -> dict[str, str]:
     return found
 
 
-def test_the_bundle_has_what_is_needed_and_no_secret(run: Run, node: Path, tmp_path: Path) -> None:
+def test_bundle_has_config_status_and_logs_but_no_secret(
+    run: Run, node: Path, tmp_path: Path
+) -> None:
     log = tmp_path / "node.log"
     admin, bootstrap = (
         (node.parent / "secrets" / name).read_text() for name in ("admin-token", "bootstrap-secret")
@@ -116,7 +118,7 @@ def test_the_bundle_has_what_is_needed_and_no_secret(run: Run, node: Path, tmp_p
     assert set(json.loads(result.stdout)["contents"]) == found.keys()
 
 
-def test_a_cluster_that_does_not_answer_is_named_and_the_rest_is_there(
+def test_bundle_is_written_without_status_if_the_cluster_is_unreachable(
     run: Run, node: Path, tmp_path: Path
 ) -> None:
     path = tmp_path / "out.tar.gz"
@@ -131,7 +133,7 @@ def test_a_cluster_that_does_not_answer_is_named_and_the_rest_is_there(
     assert "status.json" in json.loads(found["manifest.json"])["missing"]
 
 
-def test_nothing_is_overwritten(run: Run, stub: Stub, tmp_path: Path) -> None:
+def test_existing_bundle_file_is_not_overwritten(run: Run, stub: Stub, tmp_path: Path) -> None:
     path = tmp_path / "out.tar.gz"
     path.write_text("mine")
     result = run("cluster", "debug-bundle", "--file", str(path))
@@ -195,26 +197,28 @@ def bundle(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bundle:
     return make
 
 
-def test_metrics_without_tls_are_asked_without_the_token(bundle: Bundle) -> None:
+def test_metrics_over_plain_http_are_fetched_without_the_token(bundle: Bundle) -> None:
     with metrics_server() as (address, asked):
         found = bundle("n1", metrics=f"http://{address}/metrics")  # n1 answers, on loopback
     assert "quorepo_core_up 1" in found["metrics/n1.txt"]
     assert asked == [("/metrics", None)]
 
 
-def test_the_loopback_of_another_machine_is_not_looked_for_on_this_one(bundle: Bundle) -> None:
+def test_loopback_metrics_url_of_a_remote_node_is_not_fetched(bundle: Bundle) -> None:
     with metrics_server() as (address, asked):
         found = bundle("n2", metrics=f"http://{address}/metrics", peer="192.0.2.7:7423")
     assert asked == []
     assert "machine" in json.loads(found["manifest.json"])["missing"]["metrics/n2.txt"]
 
 
-def test_what_is_no_http_stops_nothing(bundle: Bundle, stub: Stub) -> None:
+def test_invalid_metrics_url_is_listed_as_missing_in_the_manifest(
+    bundle: Bundle, stub: Stub
+) -> None:
     found = bundle("n1", metrics="http://127.0.0.1:x/metrics")
     assert "metrics/n1.txt" in json.loads(found["manifest.json"])["missing"]
 
 
-def test_with_tls_the_token_goes_to_the_node_and_no_further(
+def test_metrics_over_tls_send_the_token_and_follow_no_redirect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)

@@ -52,7 +52,7 @@ def test_every_written_configuration_can_be_served(tmp_path: Path) -> None:
         assert load_peer_credentials(config).node == node.name
 
 
-def test_two_more_nodes_are_prepared_to_be_added(tmp_path: Path) -> None:
+def test_demo_prepares_up_to_two_spare_nodes(tmp_path: Path) -> None:
     layout = prepare(tmp_path / "d", 3, 9000)
     assert [node.name for node in layout.spares] == ["n4", "n5"]
     for node in layout.spares:
@@ -73,7 +73,7 @@ def changed(before: dict[str, bytes], folder: Path) -> set[str]:
     return {name for name, content in contents(folder).items() if content != before.get(name)}
 
 
-def test_only_certificates_that_end_soon_are_made_again(tmp_path: Path) -> None:
+def test_only_expiring_or_broken_certificates_are_reissued(tmp_path: Path) -> None:
     provide_certificates(tmp_path, ["n1", "n2"], now() - datetime.timedelta(days=368))
     before = contents(tmp_path)
     provide_certificates(tmp_path, ["n1"], now())
@@ -107,7 +107,7 @@ def age(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", [spoil_key, garble_key, lose_authority, age])
-def test_demo_with_a_useless_authority_gets_another_one(
+def test_unusable_demo_ca_is_regenerated_with_all_certificates(
     tmp_path: Path, harm: Callable[[Path], None]
 ) -> None:
     root = tmp_path / "d"
@@ -148,13 +148,15 @@ def test_paths_with_quotes_and_spaces_survive(tmp_path: Path) -> None:
         ({"ephemeral": True}, "--ephemeral would remove it"),
     ],
 )
-def test_a_folder_keeps_its_shape(tmp_path: Path, change: dict[str, int], words: str) -> None:
+def test_existing_demo_refuses_another_node_count_or_base_port(
+    tmp_path: Path, change: dict[str, int], words: str
+) -> None:
     prepare(tmp_path / "d", 3, 9000).nodes[2].data_dir.mkdir()  # the others lost their disks
     with pytest.raises(ConfigError, match=words):
         prepare(tmp_path / "d", **change)  # type: ignore[arg-type]
 
 
-def test_a_demo_that_never_ran_takes_another_shape(tmp_path: Path) -> None:
+def test_demo_that_never_ran_accepts_another_base_port(tmp_path: Path) -> None:
     """Its first start found a port taken: the next step says to choose others."""
     prepare(tmp_path / "d")
     moved = prepare(tmp_path / "d", base_port=9100)
@@ -162,7 +164,7 @@ def test_a_demo_that_never_ran_takes_another_shape(tmp_path: Path) -> None:
     assert prepare(tmp_path / "d").nodes == moved.nodes
 
 
-def test_a_folder_of_something_else_is_left_alone(tmp_path: Path) -> None:
+def test_folder_with_unrelated_files_is_refused_and_unchanged(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").touch()
     with pytest.raises(ConfigError, match="holds no demo"):
         prepare(tmp_path)
@@ -173,7 +175,9 @@ def test_a_folder_of_something_else_is_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "base_port"), [(0, 9000), (10, 9000), (3, 65_530), (1, 80)])
-def test_impossible_shapes_are_refused(tmp_path: Path, nodes: int, base_port: int) -> None:
+def test_impossible_node_counts_and_ports_are_refused(
+    tmp_path: Path, nodes: int, base_port: int
+) -> None:
     with pytest.raises(ConfigError):
         prepare(tmp_path / "d", nodes, base_port)
 
@@ -196,7 +200,9 @@ def test_demo_json_is_private_and_says_how_to_start_each_node_again(tmp_path: Pa
     }
 
 
-def test_a_node_starts_beside_a_folder_named_quorepo(tmp_path: Path) -> None:
+def test_quorepo_folder_in_the_working_directory_does_not_shadow_the_package(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "quorepo").mkdir()
     (tmp_path / "quorepo/__init__.py").write_text("raise SystemExit('another package')")
     (node,) = prepare(tmp_path / "d", 1, 9000).nodes
@@ -277,7 +283,7 @@ def test_a_node_that_ends_early_is_shown_with_its_log(tmp_path: Path) -> None:
     assert not layout.json_path.exists()
 
 
-def test_a_node_that_never_gets_ready_is_bounded(
+def test_demo_times_out_if_a_node_never_gets_ready(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(demo_run, "READY_WAIT_S", 0.5)
@@ -288,7 +294,7 @@ def test_a_node_that_never_gets_ready_is_bounded(
     assert not layout.root.exists(), "ephemeral"
 
 
-def test_a_demo_that_added_nodes_outnumber_says_how_to_start_them(tmp_path):
+def test_demo_prints_how_to_start_added_nodes_that_are_not_running(tmp_path):
     layout = prepare(tmp_path / "d", 1, free_base_port(1))
     added, unused = layout.spares
     added.data_dir.mkdir()
@@ -362,7 +368,7 @@ def test_demo_explains_a_refusal_on_the_command_line(tmp_path: Path) -> None:
     assert "next: leave out --nodes" in result.stderr
 
 
-def test_a_key_is_let_in_beside_the_users_that_are_there(tmp_path: Path) -> None:
+def test_ssh_key_is_added_without_removing_existing_users(tmp_path: Path) -> None:
     prepare(tmp_path)
     tokens = tmp_path / "secrets" / "tokens"
     tokens.write_text(f'{tokens.read_text()}ci = "{"c" * 20}"\n')

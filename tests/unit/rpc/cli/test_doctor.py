@@ -73,7 +73,7 @@ def said(findings: Findings, number: int) -> str:
     return "\n".join(f"{f['finding']}\n{f['next_step']}" for f in findings[number])
 
 
-def test_a_noted_disk_error_is_an_error(demo: DemoLayout) -> None:
+def test_recorded_disk_error_is_reported_as_an_error(demo: DemoLayout) -> None:
     config = load_config(demo.nodes[0].config)
     config.node.data_dir.mkdir(mode=0o700, exist_ok=True)
     record_disk_error(config.node.data_dir, format_disk_error("cannot sync the journal"))
@@ -92,7 +92,9 @@ def test_a_noted_disk_error_is_an_error(demo: DemoLayout) -> None:
         ("while :; do :; done", "auto", ["front"], "more fronts will not help"),
     ],
 )
-def test_a_saturated_edge_gets_advice_that_fits(demo, monkeypatch, work, setting, others, advice):
+def test_saturated_edge_process_gets_advice_that_matches_its_fronts_setting(
+    demo, monkeypatch, work, setting, others, advice
+):
     monkeypatch.setattr(load_checks, "_SAMPLE_S", 0.2)
     monkeypatch.setattr(load_checks, "_SATURATED_CORES", 0.01)  # other tests use the cores too
     file = demo.nodes[0].config
@@ -110,7 +112,9 @@ def test_a_saturated_edge_gets_advice_that_fits(demo, monkeypatch, work, setting
     assert [f.severity for f in load_checks.check_edge_load(machine)] == ["skipped"]
 
 
-def test_a_node_before_its_first_start(run: Run, demo: DemoLayout) -> None:
+def test_unstarted_node_passes_local_checks_and_gets_no_data_directory(
+    run: Run, demo: DemoLayout
+) -> None:
     code, findings = examine(run, demo)
     assert code == 6  # the others are not there
     assert severities(findings, 2) == {"info"}
@@ -123,7 +127,7 @@ def test_a_node_before_its_first_start(run: Run, demo: DemoLayout) -> None:
     assert not demo.nodes[0].data_dir.exists()  # it looks, and makes nothing
 
 
-def test_every_finding_that_is_not_good_says_what_to_do(run: Run, demo: DemoLayout) -> None:
+def test_every_warning_or_error_has_a_next_step(run: Run, demo: DemoLayout) -> None:
     _code, findings = examine(run, demo)
     for found in findings.values():
         for finding in found:
@@ -132,7 +136,7 @@ def test_every_finding_that_is_not_good_says_what_to_do(run: Run, demo: DemoLayo
     assert "next, for 11 (peers, from here)" in table
 
 
-def test_a_wrong_configuration_ends_the_examination(run: Run, demo: DemoLayout) -> None:
+def test_invalid_configuration_skips_the_later_checks(run: Run, demo: DemoLayout) -> None:
     demo.nodes[0].config.write_text("[node]\nnmae = 'n1'\n")
     code, findings = examine(run, demo)
     assert code == 6
@@ -149,7 +153,9 @@ def _stopped_node(demo: DemoLayout) -> Path:
 
 
 @pytest.mark.parametrize("cluster_id", ["c1", "before a recovery"])
-def test_a_failing_entry_is_named_and_no_port_is_blamed(run: Run, demo, cluster_id) -> None:
+def test_failing_log_entry_is_reported_and_the_peer_check_is_skipped(
+    run: Run, demo, cluster_id
+) -> None:
     record = FailureRecord(_stopped_node(demo), "1.0", lambda: cluster_id)
     record.record(FailingEntry(1, 7, 2, "transaction", "KeyError at refs.py:1"))
     _code, findings = examine(run, demo)
@@ -159,7 +165,7 @@ def test_a_failing_entry_is_named_and_no_port_is_blamed(run: Run, demo, cluster_
     assert (severities(findings, 11) == {"skipped"}) == is_current
 
 
-def test_a_refused_disk_is_kept_because_doctor_knows_of_no_majority(run: Run, demo) -> None:
+def test_doctor_advises_keeping_a_refused_disk(run: Run, demo) -> None:
     record_wrong_disk(_stopped_node(demo), "forgotten", "it is an older copy", "n2")
     _code, findings = examine(run, demo)
     assert "keep this disk" in said(findings, 2)
@@ -172,7 +178,7 @@ def test_a_low_limit_of_threads_is_a_warning(run: Run, demo, monkeypatch) -> Non
     assert "only 60 processes and threads" in said(findings, 15)
 
 
-def test_secrets_that_others_can_read(run: Run, demo: DemoLayout) -> None:
+def test_secret_files_readable_by_other_users_are_errors(run: Run, demo: DemoLayout) -> None:
     secrets = demo.root / "secrets"
     (secrets / "tokens").chmod(0o640)
     (secrets / "n1.key").chmod(0o604)
@@ -184,7 +190,9 @@ def test_secrets_that_others_can_read(run: Run, demo: DemoLayout) -> None:
 
 
 @pytest.mark.parametrize(("days", "severity"), [(-1, "error"), (5, "warning"), (100, "ok")])
-def test_the_end_of_a_certificate(run: Run, demo: DemoLayout, days: int, severity: str) -> None:
+def test_expiring_certificate_is_a_warning_and_expired_one_an_error(
+    run: Run, demo: DemoLayout, days: int, severity: str
+) -> None:
     now = datetime.datetime.now(datetime.UTC)
     ca = authority()
     begin = now - datetime.timedelta(days=30)
@@ -212,7 +220,7 @@ def identity(demo: DemoLayout, **changes: object) -> None:
         ({"format_version": "x"}, "cannot be used"),
     ],
 )
-def test_a_data_directory_that_does_not_fit(
+def test_data_directory_of_another_node_or_format_is_an_error(
     run: Run, demo: DemoLayout, changes: dict[str, object], words: str
 ) -> None:
     identity(demo, **changes)
@@ -221,7 +229,9 @@ def test_a_data_directory_that_does_not_fit(
     assert words in said(findings, 2)
 
 
-def test_a_half_restored_disk_and_open_modes(run: Run, demo: DemoLayout) -> None:
+def test_missing_node_json_is_an_error_and_open_permissions_a_warning(
+    run: Run, demo: DemoLayout
+) -> None:
     (demo.nodes[0].data_dir / "journal").mkdir(parents=True)
     (demo.nodes[0].data_dir / "journal" / "1").touch()
     demo.nodes[0].data_dir.chmod(0o755)
@@ -231,7 +241,7 @@ def test_a_half_restored_disk_and_open_modes(run: Run, demo: DemoLayout) -> None
     assert f"chmod 700 {demo.nodes[0].data_dir}" in said(findings, 2)
 
 
-def test_who_uses_a_data_directory(tmp_path: Path) -> None:
+def test_core_process_is_found_only_while_it_holds_the_data_directory_lock(tmp_path: Path) -> None:
     assert disk.core_process(tmp_path) is None
     lock = tmp_path / "lock"
     lock.write_text(f"{os.getpid()}\n")
@@ -242,7 +252,7 @@ def test_who_uses_a_data_directory(tmp_path: Path) -> None:
     assert disk.core_process(tmp_path) is None
 
 
-def test_an_address_that_is_taken(run: Run, demo: DemoLayout) -> None:
+def test_listen_address_in_use_is_an_error(run: Run, demo: DemoLayout) -> None:
     host, _, port = demo.nodes[0].metrics.rpartition(":")
     with socket.create_server((host, int(port))):
         _code, findings = examine(run, demo)
@@ -252,7 +262,7 @@ def test_an_address_that_is_taken(run: Run, demo: DemoLayout) -> None:
 
 
 @pytest.mark.parametrize(("latency_s", "severity"), [(0.3, "error"), (0.05, "warning"), (0, "ok")])
-def test_a_slow_disk(
+def test_slow_fsync_is_a_warning_or_an_error_by_latency(
     run: Run,
     demo: DemoLayout,
     monkeypatch: pytest.MonkeyPatch,
@@ -264,12 +274,12 @@ def test_a_slow_disk(
     assert severities(findings, 3) == {severity}
 
 
-def test_the_sync_of_the_disk_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_fsync_probe_leaves_no_files(tmp_path: Path) -> None:
     assert len(disk.sync_latencies_s(tmp_path)) > 0
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_below_its_reserve(
+def test_free_space_below_the_reserve_is_an_error(
     run: Run, demo: DemoLayout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = os.statvfs("/")
@@ -282,7 +292,7 @@ def test_a_disk_below_its_reserve(
 
 
 @pytest.mark.parametrize(("skew_s", "severity"), [(90, "error"), (-5, "warning"), (0.4, "ok")])
-def test_a_clock_that_is_off(
+def test_clock_skew_is_a_warning_or_an_error_by_size(
     demo: DemoLayout, monkeypatch: pytest.MonkeyPatch, skew_s: float, severity: str
 ) -> None:
     monkeypatch.setattr(network, "_skew_s", lambda machine, url: skew_s)
@@ -295,7 +305,7 @@ def test_a_clock_that_is_off(
         assert "timedatectl" in finding.next_step
 
 
-def test_another_version(demo: DemoLayout) -> None:
+def test_peer_on_another_version_is_a_warning(demo: DemoLayout) -> None:
     other = network.PeerNode("n2", "127.0.0.1:1")
     other.version = "9.9"
     machine: Any = None
@@ -304,7 +314,7 @@ def test_another_version(demo: DemoLayout) -> None:
     assert "n2 9.9" in finding.what
 
 
-def test_the_level_that_a_node_registers_with_its_version_is_no_other_version() -> None:
+def test_level_suffix_of_a_peers_version_is_no_version_mismatch() -> None:
     """Every node of a healthy cluster was warned of."""
     row = NodeRow(
         "n2", "n2@1", "a:3", "http://a:1", "a:2", "http://a:4", f"{__version__}+level.{LEVEL}", 0
@@ -323,7 +333,7 @@ def test_the_level_that_a_node_registers_with_its_version_is_no_other_version() 
         ("192.0.2.7:1", "127.0.0.1", False),  # loopback of another machine: who is that here?
     ],
 )
-def test_the_token_is_sent_to_nobody_who_may_not_have_it(
+def test_without_tls_the_token_is_sent_only_to_nodes_on_this_machine(
     demo: DemoLayout, stub: Stub, peer: str, host: str, asked: bool
 ) -> None:
     file = demo.nodes[0].config
@@ -369,7 +379,7 @@ def test_a_failed_connection_is_not_blamed_on_the_token(demo: DemoLayout) -> Non
     assert "token" not in finding.next_step
 
 
-def test_strict_counts_warnings(run: Run, demo: DemoLayout) -> None:
+def test_strict_option_fails_on_warnings(run: Run, demo: DemoLayout) -> None:
     one = prepare(demo.root.parent / "one", 1, free_base_port(1))
     one.nodes[0].data_dir.mkdir()
     one.nodes[0].data_dir.chmod(0o755)

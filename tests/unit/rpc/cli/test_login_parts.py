@@ -100,7 +100,7 @@ def describe(server, prefix="", **fields):
         ("[::1]:9000", "https://[::1]:9000 http://[::1]:9000"),
     ],
 )
-def test_addresses_are_taken_as_people_bring_them(address, servers):
+def test_typed_address_is_expanded_to_candidate_server_urls(address, servers):
     assert [urls[0] for urls in discovery.candidate_urls(address)] == servers.split()
 
 
@@ -114,12 +114,12 @@ def test_addresses_are_taken_as_people_bring_them(address, servers):
         "ssh://g.test:2x/a",
     ],
 )
-def test_a_malformed_port_is_not_dropped(address):
+def test_address_with_a_malformed_port_is_refused(address):
     with pytest.raises(Failure, match="port"):
         discovery.candidate_urls(address)
 
 
-def test_a_clone_url_behind_a_prefix_leads_to_the_public_urls_own_answer(serve):
+def test_clone_url_with_a_path_prefix_resolves_to_the_public_url(serve):
     node, public = serve(), serve()
     describe(node, "/git", git_url=public.url)
     describe(public, api_address="public:1")
@@ -128,7 +128,7 @@ def test_a_clone_url_behind_a_prefix_leads_to_the_public_urls_own_answer(serve):
 
 
 @pytest.mark.parametrize("at_the_node", [True, False])
-def test_a_login_from_before_the_cluster_had_a_name_is_pointed_out(serve, monkeypatch, at_the_node):
+def test_login_warns_of_an_older_context_for_the_same_cluster(serve, monkeypatch, at_the_node):
     def log_in(server, name):
         arguments = [server.url, "--no-git", "--context", name]
         done = CliRunner().invoke(command.command, arguments, input="token")
@@ -148,7 +148,7 @@ def test_a_login_from_before_the_cluster_had_a_name_is_pointed_out(serve, monkey
     assert re.findall(r"quorepo logout --context (\w+)", warnings) == ["old"]
 
 
-def test_the_cluster_at_a_neighbouring_port_is_not_taken(serve, monkeypatch):
+def test_discovery_does_not_fall_back_to_a_cluster_on_another_port(serve, monkeypatch):
     typed, other = serve(), serve()
     describe(other)
     monkeypatch.setattr(discovery, "candidate_urls", lambda _: [[typed.url], [other.url]])
@@ -209,7 +209,7 @@ def test_a_failed_refresh_loses_no_refresh_token(serve, tmp_path):
     assert load_login(path).refresh_token == "r2"
 
 
-def test_a_valid_token_serves_while_the_provider_is_down(serve, tmp_path, capsys):
+def test_valid_token_is_still_used_while_the_provider_is_down(serve, tmp_path, capsys):
     server, path = serve(), tmp_path / "login"
     server.answers = {"/": [(503, {})]}
     provider = {"client_id": "client", "token_endpoint": server.url, "refresh_token": "r"}
@@ -227,7 +227,7 @@ def test_the_credential_helper_imports_nothing_heavy(tmp_path):
     assert not heavy & set(done.stderr.split())
 
 
-def test_a_success_starts_python_only_to_forget_refusals(tmp_path, monkeypatch):
+def test_git_credential_approve_starts_python_only_to_clear_refusals(tmp_path, monkeypatch):
     folder, python, starts = tmp_path / "it's $a b", tmp_path / "python", tmp_path / "starts"
     folder.mkdir()
     python.write_text(f'#!/bin/sh\necho "$4" >>{starts}\nexec {sys.executable} "$@"\n')
@@ -281,7 +281,7 @@ def test_login_names_the_cause_of_a_wrong_ca_or_address(serve, tmp_path):
         discovery.find_cluster(server.url, None, "SHA1 Fingerprint=" + "AB:" * 20)
 
 
-def test_only_nodes_that_answer_under_the_same_trust_are_saved(serve, monkeypatch):
+def test_only_nodes_verified_by_the_same_ca_are_saved(serve, monkeypatch):
     monkeypatch.setattr(discovery, "_OTHER_NODE_S", 60)
     typed, good, plain_api, no_node = (serve(authority()) for _ in range(4))
     foreign, plain = serve(authority("other")), serve()
@@ -298,7 +298,7 @@ def test_only_nodes_that_answer_under_the_same_trust_are_saved(serve, monkeypatc
 
 
 @pytest.mark.parametrize("reachable", [["git.test:7421", "n1:7421"], ["n1:7421"]])
-def test_behind_a_public_url_its_host_is_saved_if_it_has_the_api(monkeypatch, reachable):
+def test_public_url_host_is_saved_as_the_endpoint_only_if_it_serves_the_api(monkeypatch, reachable):
     def connect(options):
         if options.endpoints[0] not in reachable:
             raise errors.Unavailable("closed", reason="UNAVAILABLE", code="UNAVAILABLE")
@@ -314,7 +314,7 @@ def test_behind_a_public_url_its_host_is_saved_if_it_has_the_api(monkeypatch, re
     assert accepted.endpoints == (reachable[0],)
 
 
-def test_a_names_refused_and_silent_addresses_are_passed_over(serve, monkeypatch):
+def test_discovery_skips_refused_and_unresponsive_addresses_of_a_host(serve, monkeypatch):
     server, resolve = serve(authority()), socket.getaddrinfo
     describe(server)
     with socket.socket() as refused, socket.create_server(("127.0.0.1", 0)) as silent:
@@ -358,7 +358,7 @@ def test_a_login_uses_the_environments_proxy_unless_the_host_is_exempt(serve, mo
         assert tunnels == [(f"127.0.0.1:{server.server_port}", "Basic YW5uOnBAc3M=")]
 
 
-def test_a_post_to_the_provider_has_the_type_of_a_form(serve, monkeypatch):
+def test_post_to_the_oidc_provider_is_form_urlencoded(serve, monkeypatch):
     server, types = serve(), []
     server.answers = {"/token?tenant=a": [(200, {})]}
 
@@ -371,7 +371,7 @@ def test_a_post_to_the_provider_has_the_type_of_a_form(serve, monkeypatch):
     assert types == ["application/x-www-form-urlencoded"]
 
 
-def test_a_logins_calls_stay_with_one_node_until_it_fails(tmp_path):
+def test_logged_in_client_stays_with_one_node_until_it_fails(tmp_path):
     SavedLogin("url", cli.TOKEN).save(tmp_path / FILE_NAME)
     with cli.serving() as first, cli.serving() as second:
         first.serves(True)
@@ -411,7 +411,7 @@ def test_git_is_set_up_for_other_nodes_but_keeps_other_logins(tmp_path, monkeypa
         assert owners("credential.helper") == owners("http.sslCAInfo") == "aba"
 
 
-def test_a_login_of_0_9_covers_no_other_node_and_can_be_undone(tmp_path, monkeypatch):
+def test_git_config_of_a_0_9_login_covers_only_its_node_and_can_be_removed(tmp_path, monkeypatch):
     login, own = tmp_path / "login", tmp_path / "global"
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(own))
     own.write_text(f"[include]\n\tpath = {tmp_path}/gitconfig\n")

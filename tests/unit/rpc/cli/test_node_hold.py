@@ -20,7 +20,7 @@ def hold(file: Path) -> subprocess.Popen[str]:
 
 
 @pytest.mark.parametrize("is_released", [True, False])
-def test_a_hold_succeeds_when_its_file_goes_and_fails_at_sigterm(
+def test_hold_exits_0_when_its_file_is_removed_and_130_on_sigterm(
     tmp_path: Path, is_released: bool
 ) -> None:
     (file := tmp_path / "n1").touch()
@@ -37,7 +37,7 @@ def test_a_hold_succeeds_when_its_file_goes_and_fails_at_sigterm(
             held.kill()
 
 
-def test_a_file_that_cannot_be_looked_at_starts_no_node(tmp_path: Path) -> None:
+def test_hold_exits_1_if_its_file_cannot_be_checked(tmp_path: Path) -> None:
     (file := tmp_path / "n1").symlink_to(file)
     with hold(file) as held:
         assert "cannot tell whether this node is held" in held.communicate(timeout=30)[1]
@@ -52,7 +52,7 @@ def api(tmp_path, monkeypatch):
         yield api
 
 
-def test_a_pod_keeps_its_claim_from_argo_cd_and_loses_no_other_change(api, tmp_path):
+def test_pod_protects_its_volume_claim_from_argo_cd_and_keeps_concurrent_edits(api, tmp_path):
     def change_once():
         api.before_update = lambda: None
         api.put(CLAIM, metadata={"annotations": {OPTIONS: "Replace=false, Prune=false"}})

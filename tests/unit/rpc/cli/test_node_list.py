@@ -12,7 +12,9 @@ from quorepo.v1 import cluster_pb2
 @pytest.mark.parametrize(
     ("level", "is_older"), [(0, False), (BASE_LEVEL, True), (BASE_LEVEL + 1, False)]
 )
-def test_a_node_that_never_answered_is_not_called_older(run, monkeypatch, level, is_older):
+def test_node_that_never_answered_is_not_reported_as_an_older_release(
+    run, monkeypatch, level, is_older
+):
     answer = cluster_pb2.ListNodesResponse(level=BASE_LEVEL)
     answer.nodes.add(name="n1", member="voter", level=BASE_LEVEL + 1)
     answer.nodes.add(name="n2", member="learner", level=level)

@@ -17,7 +17,9 @@ STATEFULSET = "/apis/apps/v1/namespaces/git/statefulsets/git"
 
 
 @pytest.mark.parametrize(("replicas", "asks"), [(None, False), (0, False), (3, False), (4, True)])
-def test_only_a_larger_statefulset_needs_the_cluster(tmp_path, monkeypatch, replicas, asks):
+def test_shrink_needs_the_cluster_only_if_the_statefulset_exceeds_the_target(
+    tmp_path, monkeypatch, replicas, asks
+):
     shrink = ["node", "shrink", "--to=3", "--prefix=git-", "--statefulset=git", "--yes"]
     shrink += [f"--token-file={tmp_path}/no-token", f"--ca-file={tmp_path}/no-ca"]
     with in_a_pod(tmp_path / "account", monkeypatch) as api:
@@ -37,7 +39,7 @@ def test_only_a_larger_statefulset_needs_the_cluster(tmp_path, monkeypatch, repl
     ("level", "code"),
     [(LEVEL_MIN, 0), (BASE_LEVEL - 1, EXIT_REFUSED), (LEVEL, 0), (LEVEL + 1, EXIT_REFUSED)],
 )
-def test_the_hook_refuses_an_image_that_cannot_serve_at_the_level(
+def test_shrink_hook_refuses_an_image_that_lacks_support_for_the_cluster_level(
     tmp_path, monkeypatch, level, code
 ):
     client = Mock(**{"cluster.status.return_value.level": level})
@@ -72,7 +74,7 @@ def seven(tmp_path, monkeypatch):
     return nodes, shrink
 
 
-def test_silent_members_go_first(seven):
+def test_unreachable_members_are_removed_first(seven):
     """Without n6, three of six voters would answer."""
     nodes, shrink = seven
     for n in (3, 4, 5):
@@ -80,7 +82,7 @@ def test_silent_members_go_first(seven):
     assert "done: remove n5, n4, n3, n6" in shrink(nodes.pop).stdout
 
 
-def test_names_that_begin_at_one_are_told_who_stays(seven, tmp_path):
+def test_shrink_warns_which_nodes_stay_if_numbering_starts_at_one(seven, tmp_path):
     nodes, _ = seven
     plan = "node", "shrink", "--to=4", "--prefix=n", "--dry-run"
     assert "warning" not in runner(tmp_path, "127.0.0.1:1")(*plan).stderr
@@ -88,7 +90,7 @@ def test_names_that_begin_at_one_are_told_who_stays(seven, tmp_path):
     assert "only n1, n2, n3 would stay" in runner(tmp_path, "127.0.0.1:1")(*plan).stderr
 
 
-def test_a_voter_that_stays_and_stops_serving_ends_the_removals(seven):
+def test_shrink_stops_if_a_remaining_voter_stops_serving(seven):
     nodes, shrink = seven
 
     def remove(n):
@@ -100,7 +102,7 @@ def test_a_voter_that_stays_and_stops_serving_ends_the_removals(seven):
     assert "bring back or replace n1;" in refused.stderr
 
 
-def test_a_voter_that_has_not_heard_of_its_drain_does_not_count(seven):
+def test_shrink_is_refused_if_a_remaining_voter_is_draining_but_still_ready(seven):
     nodes, shrink = seven
     nodes[1].draining = True
     assert (shrink(nodes.pop).exit_code, len(nodes)) == (EXIT_REFUSED, 7)

@@ -68,7 +68,7 @@ def screen(stub: Stub, home: Path, **environment: str) -> Screen:
     )
 
 
-def test_the_picture_is_drawn_again_and_again_until_ctrl_c(stub: Stub, tmp_path: Path) -> None:
+def test_watch_redraws_the_status_until_ctrl_c(stub: Stub, tmp_path: Path) -> None:
     drawn = screen(stub, tmp_path)
     drawn.read_until("Cluster c1, as n1 sees it", times=3)
     looked = len(stub.requests)
@@ -103,7 +103,7 @@ def test_no_color_draws_without_colours(stub: Stub, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("output", ["json", "yaml", "table"])
-def test_a_pipe_gets_one_document_for_each_answer(run, stub, monkeypatch, output) -> None:
+def test_piped_watch_prints_one_document_per_poll(run, stub, monkeypatch, output) -> None:
     ask_status, codes = status.ask_status, [None, grpc.StatusCode.INTERNAL, None]
 
     def ask_until_ctrl_c(settings):

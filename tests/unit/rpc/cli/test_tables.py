@@ -17,7 +17,7 @@ def printed(capsys, monkeypatch, part, width):
 
 
 @pytest.mark.parametrize("columns", [("n", "long name"), ("", "n")])
-def test_a_table_has_the_lines_that_rich_prints(capsys, monkeypatch, columns):
+def test_table_output_matches_rich(capsys, monkeypatch, columns):
     for one, other in itertools.combinations(CELLS, 2):
         table = output.table("", columns, [(one, other), (other, "x")])
         ours, by_rich = printed(capsys, monkeypatch, table, 400)
@@ -25,7 +25,7 @@ def test_a_table_has_the_lines_that_rich_prints(capsys, monkeypatch, columns):
 
 
 @pytest.mark.parametrize("width", range(12, 26))
-def test_what_does_not_fit_is_folded(capsys, monkeypatch, width):
+def test_narrow_output_wraps_as_rich_does(capsys, monkeypatch, width):
     tables = [
         output.table("A title of words", ("name", "n"), rows) for rows in ([], [["x" * 14, 1]])
     ]
@@ -35,7 +35,9 @@ def test_what_does_not_fit_is_folded(capsys, monkeypatch, width):
 
 
 @pytest.mark.parametrize(("no_color", "has_styles"), [("", True), ("1", False)])
-def test_a_terminal_gets_a_bold_head(capsys, monkeypatch, no_color, has_styles):
+def test_table_header_is_bold_on_a_terminal_unless_no_color_is_set(
+    capsys, monkeypatch, no_color, has_styles
+):
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("NO_COLOR", no_color)

@@ -23,7 +23,7 @@ def public_files():
     return [importlib.import_module(f"quorepo.v1.{name}_pb2").DESCRIPTOR for name in names]
 
 
-def test_every_method_states_its_facts_and_has_a_request_of_its_own():
+def test_every_rpc_has_call_options_and_its_own_request_type():
     methods = all_methods()
     in_protos = sum(file.read_text().count("\n  rpc ") for file in PROTOS.glob("*.proto"))
     assert len(methods) == in_protos
@@ -32,7 +32,7 @@ def test_every_method_states_its_facts_and_has_a_request_of_its_own():
 
 
 @pytest.mark.parametrize("left_out", ["effect", "quick", "idempotency_level"])
-def test_a_fact_that_is_not_stated_is_no_no(left_out):
+def test_rpc_without_a_required_call_option_is_refused(left_out):
     file = descriptor_pb2.FileDescriptorProto(name="new.proto", package="quorepo.v1")
     file.message_type.add(name="Nothing")
     service = file.service.add(name="NewService")
@@ -46,7 +46,7 @@ def test_a_fact_that_is_not_stated_is_no_no(left_out):
         described(pool.FindMethodByName("quorepo.v1.NewService.New"))
 
 
-def test_the_facts_of_a_method_agree():
+def test_call_options_of_each_rpc_are_consistent():
     for method in all_methods():
         level = method.descriptor.GetOptions().idempotency_level
         fields = method.descriptor.input_type.fields_by_name

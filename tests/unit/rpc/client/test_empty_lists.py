@@ -15,7 +15,7 @@ from quorepo.types import Revision
         lambda client: client.rules.set("app", "main", pushers=[]),
     ],
 )
-def test_an_empty_list_is_not_sent(tmp_path, call):
+def test_empty_list_argument_is_refused_before_sending(tmp_path, call):
     with (
         quorepo.Client(f"unix:{tmp_path}/nobody", token="unused") as client,
         pytest.raises(InvalidArgument, match="is empty: leave it out for all"),

@@ -55,12 +55,12 @@ quorepo.Client.with_options(options).repositories.get("a")
         ("unix:/run/x", "unix:/run/x"),
     ],
 )
-def test_an_endpoint_is_taken_as_people_write_it(written: str, meant: str) -> None:
+def test_endpoint_spellings_are_normalized_to_host_and_port(written: str, meant: str) -> None:
     assert parse_endpoint(written) == meant
 
 
 @pytest.mark.parametrize("written", ["", "http://", ":7421", "git1:x", "git1:0", "a b", "g:70000"])
-def test_what_is_no_address_is_refused_with_the_value(written: str, tmp_path: Path) -> None:
+def test_invalid_endpoint_is_refused_before_any_request(written: str, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"HOST:PORT|port from 1"):
         parse_endpoint(written)
     if written:
@@ -71,14 +71,14 @@ def test_what_is_no_address_is_refused_with_the_value(written: str, tmp_path: Pa
             quorepo.Client(written, token=TOKEN)
 
 
-def test_https_is_never_quietly_without_tls(tmp_path: Path) -> None:
+def test_https_endpoint_without_a_ca_file_is_refused(tmp_path: Path) -> None:
     result = runner(tmp_path, "")("status", "--endpoint", "https://127.0.0.1:1")
     assert (result.exit_code, "--ca-file" in result.stderr) == (2, True)
     with pytest.raises(errors.InvalidArgument, match="ca_file"):
         quorepo.Client("https://127.0.0.1:1", token=TOKEN)
 
 
-def test_a_url_reaches_the_node(tmp_path: Path) -> None:
+def test_http_and_grpc_urls_work_as_endpoints(tmp_path: Path) -> None:
     with serving() as stub:
         stub.reset()
         run = runner(tmp_path, "")
@@ -130,7 +130,7 @@ def endless_s() -> float:
 
 
 @pytest.mark.parametrize("protocol", ["http", "https", "ssh"])
-def test_the_port_of_git_is_called_that_at_once(
+def test_git_port_as_endpoint_fails_fast_and_is_named_as_such(
     protocol: str, tmp_path: Path, endless_s: float
 ) -> None:
     ca_file, context = None, None
@@ -153,7 +153,9 @@ def test_the_port_of_git_is_called_that_at_once(
             assert "the API is there" in result.stderr
 
 
-def test_nobody_there_is_said_at_once(tmp_path: Path, endless_s: float) -> None:
+def test_refused_connections_fail_without_waiting_for_the_timeout(
+    tmp_path: Path, endless_s: float
+) -> None:
     with socket.socket() as one, socket.socket() as other:
         addresses = []
         for refusing in one, other:
@@ -169,7 +171,7 @@ def test_nobody_there_is_said_at_once(tmp_path: Path, endless_s: float) -> None:
             assert run(*command, f"--timeout={endless_s}").exit_code == 3
 
 
-def test_a_node_without_a_majority_leads_to_the_health_of_the_cluster(tmp_path: Path) -> None:
+def test_node_without_a_majority_suggests_cluster_health(tmp_path: Path) -> None:
     with serving() as stub:
         stub.serves(False)
         result = runner(tmp_path, stub.address)("ref", "list", "a", "--timeout", "0.5")
@@ -185,9 +187,7 @@ def test_a_node_without_a_majority_leads_to_the_health_of_the_cluster(tmp_path: 
         ("expired", "has expired", "clock"),
     ],
 )
-def test_a_certificate_that_is_not_trusted_is_said_at_once(
-    fault, cause, advice, tmp_path, endless_s
-):
+def test_untrusted_certificate_fails_fast_with_its_cause(fault, cause, advice, tmp_path, endless_s):
     ca = authority()
     both = certificate_of_localhost(ca)
     if fault != "another CA":
@@ -205,7 +205,7 @@ def test_a_certificate_that_is_not_trusted_is_said_at_once(
     assert advice in result.stderr.partition("next: ")[2]
 
 
-def test_an_unknown_host_is_said_at_once(endless_s):
+def test_unknown_host_fails_without_waiting_for_the_timeout(endless_s):
     class NoSuchName(socketserver.BaseRequestHandler):
         def handle(self):
             query, server = self.request
@@ -237,12 +237,12 @@ def test_an_unknown_host_is_said_at_once(endless_s):
         ("Temporary failure in name resolution", False),
     ],
 )
-def test_the_systems_resolver_tells_an_unknown_host_from_an_outage(words, is_final):
+def test_unknown_host_is_a_final_error_but_a_dns_outage_is_not(words, is_final):
     details = f"errors resolving a:1: [Address lookup failed for a:1 os_error: {words} syscall: …]"
     assert connect_failure("a:1", details).is_final == is_final
 
 
-def test_each_endpoint_has_its_own_cause():
+def test_unavailable_error_lists_the_cause_for_each_endpoint():
     with serving() as stub, socket.socket() as refusing:
         stub.serves(False)
         refusing.bind(("127.0.0.1", 0))

@@ -36,15 +36,15 @@ def request_type():
         ({"named": {"a": {"new": True}}}, (13, "new")),
     ],
 )
-def test_the_newest_field_that_is_set_counts_at_any_depth(request_type, fields, newest):
+def test_request_level_is_that_of_its_newest_set_field_at_any_depth(request_type, fields, newest):
     assert newest_option(request_type(**fields)) == newest
 
 
-def test_a_node_serves_the_names_of_earlier_levels_and_no_later_one():
+def test_node_serves_method_aliases_only_up_to_its_level():
     assert paths_up_to("/S/Get", 14) == ["/S/Get", "/S/GetAtLevel13", "/S/GetAtLevel14"]
 
 
-def test_only_the_header_of_a_stream_states_levels():
+def test_only_the_header_message_of_a_stream_has_fields_with_a_level():
     """Clients choose the name before they have seen the later messages."""
     streams = [one.descriptor for one in all_methods() if one.descriptor.client_streaming]
     later = [one for stream in streams for one in stream.input_type.fields if one.name != "header"]

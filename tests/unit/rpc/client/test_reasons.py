@@ -38,7 +38,7 @@ def test_every_reason_is_documented_with_its_code() -> None:
     assert documented == sent
 
 
-def test_every_reason_of_the_client_is_one_of_the_api() -> None:
+def test_every_error_reason_known_to_the_client_is_documented() -> None:
     documented = dict(ROW.findall((ROOT / "docs/api-errors.md").read_text(encoding="utf-8")))
     assert set(_BY_REASON) <= set(documented)
     # What is raised as the plain ApiError: nothing but its text tells what to do about it.

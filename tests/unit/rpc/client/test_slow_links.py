@@ -89,7 +89,7 @@ def probes(monkeypatch):
     return made
 
 
-def test_a_silent_node_gets_no_more_time_during_an_election(node, probes):
+def test_unresponsive_node_gets_no_longer_probe_timeout_during_an_election(node, probes):
     node.serves(False)
     try:
         with (
@@ -103,7 +103,9 @@ def test_a_silent_node_gets_no_more_time_during_an_election(node, probes):
     assert max(timeout_s for address, timeout_s in probes if address == silent) == 1
 
 
-async def test_a_node_that_answers_quickly_again_loses_its_extra_time(node, probes, monkeypatch):
+async def test_extended_timeout_is_reset_once_a_node_answers_quickly_again(
+    node, probes, monkeypatch
+):
     monkeypatch.setattr(transport, "_HEALTH_INTERVAL_S", 0)
     monkeypatch.setattr(transport, "_QUICK_ANSWER_S", 1)  # for a busy machine
 

@@ -132,7 +132,7 @@ def words(hint: Any) -> set[str]:
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_a_class_has_the_fields_and_words_of_its_messages(name: str) -> None:
+def test_client_class_has_the_fields_and_enum_values_of_its_proto_messages(name: str) -> None:
     hints = typing.get_type_hints(CLASSES[name], localns={"ApiError": errors.ApiError})
     fields = [field for message in messages(name) for field in message.fields]
     told = {TOLD_AS.get(name, {}).get(field.name, field.name) for field in fields}
@@ -187,7 +187,7 @@ def test_a_converted_result_behaves_like_a_constructed_one(name: str) -> None:
 
 @pytest.mark.parametrize("offset_minutes", [0, 330, -720, 1439])
 @pytest.mark.parametrize("seconds", [0, -1, 1_700_000_000, 250_000_000_000])
-def test_times_are_those_of_protobuf(seconds: int, offset_minutes: int) -> None:
+def test_timestamps_convert_as_in_the_protobuf_library(seconds: int, offset_minutes: int) -> None:
     message = commit_pb2.Commit(committer={"time": {"seconds": seconds}})
     message.author.time.seconds, message.author.utc_offset_minutes = seconds, offset_minutes
     commit, time = content_codecs.commit(message), message.author.time
@@ -208,7 +208,7 @@ def test_a_commit_is_converted_with_few_calls() -> None:
 
 
 @pytest.mark.parametrize("age", [None, 0])
-def test_an_optional_number_tells_zero_from_nothing(age: int | None) -> None:
+def test_optional_number_distinguishes_zero_from_unset(age: int | None) -> None:
     message = cluster_pb2.ServingStatus(state_age_ms=age)
     assert from_message(types.ServingStatus, message).state_age_ms == age
 

@@ -95,7 +95,7 @@ def test_seconds_and_bytes_may_have_a_unit(tmp_path: Path) -> None:
     assert "storage.reserve_bytes: '2Gbit' is not a valid size" in told
 
 
-def test_a_configuration_does_not_change(tmp_path: Path) -> None:
+def test_loaded_configuration_is_immutable(tmp_path: Path) -> None:
     config = load(tmp_path, GOOD)
     with pytest.raises(ValueError, match="frozen"):
         config.node.name = "n2"  # type: ignore[misc]
@@ -145,12 +145,14 @@ def test_a_configuration_does_not_change(tmp_path: Path) -> None:
         ("[auth]", '[advertise]\ngrpc_address = "0.0.0.0:1"\n[auth]', "name the one"),
     ],
 )
-def test_each_mistake_is_named(tmp_path: Path, old: str, new: str, expected: str) -> None:
+def test_each_configuration_error_is_named(
+    tmp_path: Path, old: str, new: str, expected: str
+) -> None:
     assert old in GOOD
     assert expected in refusal(tmp_path, GOOD.replace(old, new, 1))
 
 
-def test_nested_sections_name_the_nearest_key_too(tmp_path: Path) -> None:
+def test_unknown_key_in_a_nested_section_suggests_the_closest_key(tmp_path: Path) -> None:
     message = refusal(tmp_path, GOOD + "[limits]\npush_bytes_maxx = 1\n")
     assert "unknown key 'limits.push_bytes_maxx'; did you mean 'push_bytes_max'?" in message
     message = refusal(tmp_path, GOOD + "[raft]\nheartbeat_interval_s = 5\n")
@@ -221,7 +223,7 @@ def ways(text: str) -> str:
     )
 
 
-def test_each_way_into_a_cluster_is_checked(tmp_path: Path) -> None:
+def test_bootstrap_and_join_settings_are_validated(tmp_path: Path) -> None:
     assert load(tmp_path, ways("bootstrap = true")).cluster.bootstrap
     joins = 'join = ["127.0.0.1:7423", "n2.example:7423"]'
     assert load(tmp_path, ways(joins + '\njoin_token_file = "token"')).cluster.join_token_file
@@ -243,7 +245,9 @@ def test_each_way_into_a_cluster_is_checked(tmp_path: Path) -> None:
     assert "bootstrap_secret_file makes a CA" in refusal(tmp_path, without_key)
 
 
-def test_a_node_is_named_like_its_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_name_defaults_to_the_host_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "N7.example.com")
     text = ways("bootstrap = true").replace('name = "n1"\n', "").replace("127.0.0.1", "0.0.0.0", 3)
     text += "[http.tls]\n[grpc.tls]\n[metrics.tls]\n"
@@ -295,7 +299,7 @@ def test_certificates_are_read_from_their_files(tmp_path: Path) -> None:
     assert load_peer_credentials(config).node == "n1"
 
 
-def test_tokens_are_users_with_tokens_of_their_own(tmp_path: Path) -> None:
+def test_tokens_file_needs_valid_user_names_and_unique_long_tokens(tmp_path: Path) -> None:
     path = private(tmp_path / "tokens", f'admin = "{"a" * 20}"\nci-bot = "{"b" * 20}"\n')
     assert load_tokens(path) == {"admin": "a" * 20, "ci-bot": "b" * 20}
     for content, expected in [
@@ -309,13 +313,13 @@ def test_tokens_are_users_with_tokens_of_their_own(tmp_path: Path) -> None:
             load_tokens(private(path, content))
 
 
-def test_the_reference_documentation_is_that_of_the_model() -> None:
+def test_generated_configuration_reference_is_up_to_date() -> None:
     path = Path(__file__).resolve().parents[4] / "docs" / "configuration.md"
     hint = "run `make generate` and commit the result"
     assert path.read_text(encoding="utf-8") == reference(), hint
 
 
-def test_the_reference_has_every_key_once_and_few_before_the_experts() -> None:
+def test_reference_lists_every_key_once_and_under_50_outside_the_expert_section() -> None:
     def keys(model: Any, prefix: str = "") -> Iterator[str]:
         for name, field in model.model_fields.items():
             section = section_model(field.annotation)

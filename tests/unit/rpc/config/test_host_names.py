@@ -48,7 +48,9 @@ def configure(tmp_path, monkeypatch):
         (["git1.east.example.com"], "git1.west.example.com", None, "git1.east.example.com"),
     ],
 )
-def test_the_full_name_is_advertised_if_others_use_it(configure, joined, in_hosts, url, advertised):
+def test_fqdn_is_advertised_if_the_join_list_or_public_url_implies_its_use(
+    configure, joined, in_hosts, url, advertised
+):
     config = load_config(configure(joined, in_hosts, url))
     assert config.advertise.peer_address == f"{advertised}:7423"
     assert config.advertise.http_url == f"https://{advertised}:7420"
@@ -56,12 +58,12 @@ def test_the_full_name_is_advertised_if_others_use_it(configure, joined, in_host
     assert not is_behind_proxy(config)
 
 
-def test_a_namesake_at_another_site_does_not_take_the_name_that_it_joins(configure):
+def test_node_with_the_same_short_host_name_does_not_advertise_the_joined_fqdn(configure):
     config = load_config(configure([FULL], ""), {"QUOREPO_NODE__NAME": "far1"})
     assert config.advertise.peer_address == "git1:7423"
 
 
-def test_a_list_of_peers_keeps_the_short_name(configure):
+def test_static_peer_list_keeps_the_short_host_name_advertised(configure):
     path = configure(url="https://git.example.com")
     text = path.read_text().replace("bootstrap = true", 'peers = { git1 = "git1:7423" }')
     assert load_config(path, text=text).advertise.peer_address == "git1:7423"
@@ -87,7 +89,9 @@ def test_the_advertised_name_fits_an_operators_certificate(configure, tmp_path, 
         ("192.0.2.1", "0.0.0.0", None, None),
     ],
 )
-def test_doctor_names_the_setting(configure, monkeypatch, ip, wildcard, severity, setting):
+def test_doctor_names_the_setting_to_fix_for_an_unusable_advertised_host(
+    configure, monkeypatch, ip, wildcard, severity, setting
+):
     def resolve(_host, port, **_):
         if ip is None:
             raise socket.gaierror(socket.EAI_NONAME, "unknown")
@@ -106,7 +110,7 @@ def test_doctor_names_the_setting(configure, monkeypatch, ip, wildcard, severity
         assert setting in findings[0].next_step
 
 
-def test_doctor_does_not_take_a_silent_address_for_a_wrong_clock(configure, monkeypatch):
+def test_doctor_does_not_report_an_unresponsive_address_as_clock_skew(configure, monkeypatch):
     path = configure()
     machine = Machine(load_config(path), path, None, timeout_s=10)
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:

@@ -15,7 +15,7 @@ sys.stdin.read()
 """
 
 
-def test_a_file_stays_as_long_as_its_writer_runs(tmp_path):
+def test_upload_file_is_removed_only_after_its_writer_exits(tmp_path):
     """A core that lost a file in the middle of a write stopped its node."""
     layout = GroupLayout(tmp_path, 1)
     layout.create()

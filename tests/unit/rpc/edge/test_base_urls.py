@@ -15,6 +15,6 @@ from quorepo.rpc.edge.http.base_urls import base_url
         *(("git", port, "git") for port in ("443", "80", "", "0", "65536", "1@other")),
     ],
 )
-def test_a_link_has_the_port_of_the_proxy(host, port, linked):
+def test_link_uses_the_forwarded_port_of_the_proxy(host, port, linked):
     headers = {"Host": host, "X-Forwarded-Proto": "https", "X-Forwarded-Port": port}
     assert base_url(make_mocked_request("GET", "/", headers), "") == f"https://{linked}"

@@ -25,7 +25,7 @@ class Work:
         return asyncio.create_task(self._batches.join("key", item, alone))
 
 
-async def test_callers_that_come_during_a_batch_form_the_next(monkeypatch):
+async def test_calls_that_arrive_during_a_batch_form_the_next_batch(monkeypatch):
     monkeypatch.setattr(batching, "PATIENCE_S", 3600)
     work = Work()
     tasks = [work.start("a")]
@@ -40,7 +40,7 @@ async def test_callers_that_come_during_a_batch_form_the_next(monkeypatch):
     assert not work._batches._waiting
 
 
-async def test_a_cancelled_caller_does_not_end_its_group():
+async def test_cancelled_caller_does_not_cancel_its_batch():
     work = Work()
     first, second = work.start("a"), work.start("b")
     assert await work.groups.get() == ["a", "b"]
@@ -50,7 +50,7 @@ async def test_a_cancelled_caller_does_not_end_its_group():
     assert await second == "b"
 
 
-async def test_the_next_batch_starts_beside_a_slow_one():
+async def test_next_batch_starts_while_a_slow_batch_still_runs():
     work = Work()
     slow = work.start("a")
     await work.groups.get()

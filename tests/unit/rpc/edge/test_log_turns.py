@@ -27,7 +27,7 @@ async def is_admitted(turns, cost_us):
     return False
 
 
-async def test_beside_one_large_entry_only_a_budget_of_smaller_ones_passes(turns):
+async def test_while_a_large_entry_is_in_flight_smaller_entries_share_a_budget(turns):
     async with turns.take(LARGE_US), turns.take(SHARED_US // 2):
         assert not await is_admitted(turns, LARGE_US)
         async with turns.take(SHARED_US // 2):
@@ -37,7 +37,7 @@ async def test_beside_one_large_entry_only_a_budget_of_smaller_ones_passes(turns
     assert await is_admitted(turns, LARGE_US)
 
 
-async def test_a_pause_delays_only_the_next_turn(turns):
+async def test_pause_delays_large_entries_but_not_small_ones(turns):
     turns.pause(3600)
     assert not await is_admitted(turns, LARGE_US)
     assert await is_admitted(turns, SHARED_US)

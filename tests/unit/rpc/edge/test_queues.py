@@ -45,7 +45,7 @@ def downloads(metrics):
 
 
 @pytest.mark.parametrize("queue", [callbacks, rules, queries, lfs, downloads])
-def test_the_newest_request_is_next_once_a_client_left_after_a_long_wait(queue):
+def test_queue_turns_lifo_after_a_client_gives_up_on_a_long_wait(queue):
     take, count = queue(metrics := EdgeMetrics())
     holders = [Job(0, work_s=work_s, timeout_s=math.inf) for work_s in [17, *[99] * (count - 1)]]
     late = Job(10, attempts=1, work_s=5)  # it gets the first free slot, and leaves a second later

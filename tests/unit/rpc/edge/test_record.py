@@ -80,7 +80,7 @@ def change_of(user: str, path: str, name: bytes, request: str) -> Change:
 
 @pytest.mark.usefixtures("quiet")
 @given(ANY_TEXT, ANY_TEXT, st.binary(max_size=40), ANY_TEXT)
-def test_any_text_stays_a_value_of_one_line(
+def test_any_text_is_logged_intact_on_one_printable_line(
     user: str, path: str, name: bytes, request: str
 ) -> None:
     text = written(change_of(user, path, name, request), "text")
@@ -121,14 +121,14 @@ def ended(change: Change) -> dict[str, Any]:
         (ConnectionResetError(), "not_applied"),
     ],
 )
-def test_an_error_says_how_it_ended(error: BaseException, outcome: str) -> None:
+def test_each_error_maps_to_its_logged_outcome(error: BaseException, outcome: str) -> None:
     change = Change("push", "http", "127.0.0.1")
     change.failed(error)
     assert ended(change)["outcome"] == outcome
 
 
 @pytest.mark.usefixtures("quiet")
-def test_what_was_proposed_may_be_done_when_its_client_leaves() -> None:
+def test_cancel_after_the_proposal_is_logged_as_an_unknown_outcome() -> None:
     change = Change("DeleteRepository", "grpc", "127.0.0.1")
     change.is_proposed = True
     change.failed(asyncio.CancelledError())
@@ -136,7 +136,7 @@ def test_what_was_proposed_may_be_done_when_its_client_leaves() -> None:
 
 
 @pytest.mark.usefixtures("quiet")
-def test_a_credential_is_never_told() -> None:
+def test_credential_is_never_logged() -> None:
     change = Change("push", "http", "127.0.0.1")
     change.failed(Unauthenticated("authorization scheme 'my-secret' is not supported"))
     assert written(change, "text") == "", "a refused login has its own line"
@@ -144,7 +144,7 @@ def test_a_credential_is_never_told() -> None:
 
 
 @pytest.mark.usefixtures("quiet")
-def test_refs_are_bounded_and_the_rest_is_counted() -> None:
+def test_logged_refs_are_capped_and_the_rest_counted() -> None:
     change = Change("push", "http", "127.0.0.1")
     changes = [RefChange(b"refs/x/%d" % n, NEW, None) for n in range(REFS_MAX + 5)]
     change.decided(changes, {3: "funny refname"})
@@ -156,7 +156,7 @@ def test_refs_are_bounded_and_the_rest_is_counted() -> None:
 
 
 @pytest.mark.usefixtures("quiet")
-def test_a_stale_value_is_told_as_it_was() -> None:
+def test_stale_ref_is_logged_with_its_actual_old_value() -> None:
     change = Change("UpdateRefs", "grpc", "127.0.0.1")
     stale = log_pb2.RefResult(status=log_pb2.REF_STATUS_STALE, actual_old_oid=NEW)
     change.transacted([RefChange(b"refs/x", OLD, OLD)], [stale], None)
@@ -165,7 +165,7 @@ def test_a_stale_value_is_told_as_it_was() -> None:
 
 
 @pytest.mark.usefixtures("quiet")
-async def test_work_that_goes_on_without_its_client_has_the_last_word() -> None:
+async def test_work_that_outlives_its_client_is_logged_with_its_final_outcome() -> None:
     proceed = asyncio.Event()
 
     async def work() -> None:
@@ -210,7 +210,9 @@ def test_an_ended_record_frees_its_request_and_refs() -> None:
     assert not alive
 
 
-async def test_a_flood_of_refused_logins_has_few_lines(caplog: pytest.LogCaptureFixture) -> None:
+async def test_refused_login_logs_are_rate_limited_per_address(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO, "quorepo.rpc.edge.access.refused_logins")
     logins = RefusedLogins(window_s=0.01)
     for number in range(100):
@@ -228,7 +230,9 @@ async def test_a_flood_of_refused_logins_has_few_lines(caplog: pytest.LogCapture
     assert left_out == {"10.0.0.1": 100 - LINES_MAX, "2001:db8::/64": 100 - LINES_MAX}
 
 
-async def test_a_flood_from_everywhere_has_few_lines(caplog: pytest.LogCaptureFixture) -> None:
+async def test_refused_login_logs_are_capped_across_many_addresses(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO, "quorepo.rpc.edge.access.refused_logins")
     logins = RefusedLogins(window_s=60)
     for number in range(5 * ADDRESSES_MAX):

@@ -36,21 +36,21 @@ class Recorder:
     def abort(self) -> None: ...
 
 
-async def test_a_silent_answer_sends_keepalives() -> None:
+async def test_idle_response_sends_keepalives() -> None:
     reply = Recorder()
     async with Keepalive(reply, KEEPALIVE, interval_s=0.01):
         await asyncio.wait_for(reply.arrived.wait(), 5)
     assert reply.written[0] == KEEPALIVE
 
 
-async def test_work_that_is_over_at_once_sends_nothing() -> None:
+async def test_fast_work_sends_no_progress_or_keepalive() -> None:
     reply = Recorder()
     async with Keepalive(reply, KEEPALIVE) as alive:
         alive.say(b"progress")
     assert reply.written == []
 
 
-async def test_progress_goes_out_in_order_and_bounded() -> None:
+async def test_progress_is_sent_in_order_and_only_the_latest_is_kept() -> None:
     reply = Recorder()
     async with Keepalive(reply, KEEPALIVE, interval_s=0.01) as alive:
         for number in range(100):
@@ -59,7 +59,7 @@ async def test_progress_goes_out_in_order_and_bounded() -> None:
     assert reply.written[0].split() == [b"%d" % n for n in range(84, 100)]
 
 
-async def test_a_client_without_a_band_hears_nothing() -> None:
+async def test_client_without_sideband_gets_no_progress_or_keepalive() -> None:
     reply = Recorder()
     async with Keepalive(reply, b"", interval_s=0.001) as alive:
         alive.say(b"progress")
@@ -67,7 +67,7 @@ async def test_a_client_without_a_band_hears_nothing() -> None:
     assert reply.written == []
 
 
-async def test_a_client_that_is_gone_does_not_break_the_work() -> None:
+async def test_client_disconnect_does_not_fail_the_work() -> None:
     reply = Recorder()
     reply.gone = True
     async with Keepalive(reply, KEEPALIVE, interval_s=0.001):
@@ -103,7 +103,7 @@ async def test_a_body_is_read_to_its_limit() -> None:
     assert caught.value.limit == "limits.x"
 
 
-async def test_a_body_that_stops_coming_is_given_up() -> None:
+async def test_stalled_request_body_times_out() -> None:
     async def stuck() -> AsyncIterator[bytes]:
         yield b"start"
         await asyncio.Event().wait()
@@ -114,6 +114,6 @@ async def test_a_body_that_stops_coming_is_given_up() -> None:
         await incoming.read()
 
 
-async def test_draining_is_bounded() -> None:
+async def test_draining_a_request_body_stops_at_its_byte_limit() -> None:
     assert await Incoming(_pieces(b"abc", b"def"), 10).drain(6)
     assert not await Incoming(_pieces(b"abc", b"def"), 10).drain(5)

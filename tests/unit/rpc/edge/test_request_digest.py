@@ -7,7 +7,7 @@ from quorepo.rpc.edge.request.request_digest import is_other_request, joined
 A, B, C, D = (letter * 16 for letter in (b"a", b"b", b"c", b"d"))
 
 
-def test_only_a_request_whose_three_digests_are_equal_has_the_short_form():
+def test_three_equal_digests_are_stored_as_one():
     assert joined(A, A, A) == A
     assert joined(A, B, C) == A + B[:8] + C[:8]
 
@@ -27,5 +27,5 @@ def test_only_a_request_whose_three_digests_are_equal_has_the_short_form():
         pytest.param(A, joined(B, C, C), False, id="0.14.0 may have stored it"),
     ],
 )
-def test_a_request_is_another_only_if_the_digests_prove_it(stored, asked, is_other):
+def test_request_counts_as_different_only_if_the_digests_prove_it(stored, asked, is_other):
     assert is_other_request(stored, asked) == is_other

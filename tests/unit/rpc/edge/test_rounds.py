@@ -29,7 +29,7 @@ async def _settle() -> None:
         await asyncio.sleep(0)
 
 
-async def test_who_comes_while_a_question_is_open_waits_for_the_next_one() -> None:
+async def test_callers_that_arrive_during_a_query_share_the_next_query() -> None:
     queries = Queries()
     rounds = Rounds(queries.ask)
     first = asyncio.create_task(rounds.ask(1, 30))
@@ -47,7 +47,7 @@ async def test_who_comes_while_a_question_is_open_waits_for_the_next_one() -> No
     assert queries.asked == 2
 
 
-async def test_a_failed_question_fails_those_who_shared_it_and_no_others() -> None:
+async def test_failed_query_fails_only_the_callers_that_shared_it() -> None:
     queries = Queries()
     rounds = Rounds(queries.ask)
     first = asyncio.create_task(rounds.ask(1, 30))
@@ -62,7 +62,7 @@ async def test_a_failed_question_fails_those_who_shared_it_and_no_others() -> No
     await second
 
 
-async def test_who_gives_up_holds_up_nobody() -> None:
+async def test_cancelled_or_timed_out_caller_does_not_block_others() -> None:
     queries = Queries()
     rounds = Rounds(queries.ask)
     with pytest.raises(TimeoutError):
@@ -78,7 +78,7 @@ async def test_who_gives_up_holds_up_nobody() -> None:
     assert gone.cancelled()
 
 
-async def test_a_slow_question_does_not_delay_the_next_one() -> None:
+async def test_slow_query_does_not_delay_the_next_query() -> None:
     queries = Queries()
     rounds = Rounds(queries.ask, overlap_after_s=0.01)
     first = asyncio.create_task(rounds.ask(1, 30))

@@ -3,7 +3,7 @@
 from quorepo.rpc.edge.request.usage import WINDOW_S, RecentUsage, Usage, busiest
 
 
-def test_the_busiest_survive_100_000_other_names():
+def test_busiest_names_are_kept_among_100000_others():
     now = 0.0
     usage = RecentUsage(lambda: now)
     steady = {"cpu": Usage(cpu_s=1.0), "bytes": Usage(sent_bytes=10**6), "requests": Usage(2)}
@@ -22,7 +22,7 @@ def test_the_busiest_survive_100_000_other_names():
     }
 
 
-def test_old_amounts_leave_the_window_also_on_an_idle_node():
+def test_old_usage_expires_even_on_an_idle_node():
     now = 0.0
     usage = RecentUsage(lambda: now)
     usage.add("app", Usage(1))

@@ -15,7 +15,7 @@ main()
 """
 
 
-def test_it_makes_the_data_directory_and_ends_when_a_thread_dies(tmp_path, monkeypatch):
+def test_archiver_creates_the_data_directory_and_exits_when_a_thread_dies(tmp_path, monkeypatch):
     run_quorepo("init", tmp_path / "node", "--bootstrap", "--name", "n1")
     for name in ("TIER", "BACKUP"):
         monkeypatch.setenv(f"QUOREPO_{name}__URL", (tmp_path / name).as_uri())

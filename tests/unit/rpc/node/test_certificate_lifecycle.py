@@ -78,7 +78,7 @@ def link_to_moved(path, target):
     path.symlink_to(target)
 
 
-async def test_a_running_node_renews_early_and_keeps_its_links(node, tmp_path, caplog):
+async def test_running_node_renews_its_certificate_early_and_keeps_symlinks(node, tmp_path, caplog):
     node.found()
     link_to_moved(node.files.certificate, tmp_path / "real.pem")
     watch, told = node.watch(), []
@@ -167,7 +167,7 @@ async def test_new_connections_get_new_credentials_and_open_ones_stay(tmp_path):
         await lab.close()
 
 
-async def test_the_extended_ca_and_its_old_copies_verify_the_same(node, tmp_path):
+async def test_extended_ca_stays_compatible_with_its_old_copies(node, tmp_path):
     old, files = node.found(days_ago=3600), node.files
     files.ca.write_bytes(authority("other").certificate_pem + old.certificate_pem)
     assert "certificate extend-ca" in node.command("certificate renew").stderr
@@ -187,7 +187,7 @@ async def test_the_extended_ca_and_its_old_copies_verify_the_same(node, tmp_path
 
 
 @pytest.mark.parametrize("days_ago", [4000, -400])
-def test_a_ca_that_is_not_valid_now_is_named_with_a_fix_that_works(node, days_ago):
+def test_expired_or_future_ca_is_refused_until_extend_ca_is_run(node, days_ago):
     node.found(days_ago)
     enrol(node.config, node.path)
     with pytest.raises(ConfigError, match=r"the CA in .*extend-ca"):
@@ -217,7 +217,7 @@ def test_files_that_openssl_made_are_extended_and_renewed(node):
     openssl(f"verify -attime {(now() + 300 * DAY).timestamp():.0f} -CAfile ca.pem node.pem")
 
 
-async def test_a_token_removed_by_moving_a_link_stops_working(node, tmp_path):
+async def test_token_removed_by_retargeting_the_tokens_symlink_stops_working(node, tmp_path):
     link = node.config.auth.tokens_file
     write_durably(tmp_path / "new", link.read_bytes())
     write_durably(link, link.read_bytes() + b'leaver = "%s"\n' % (b"x" * 40))
@@ -272,7 +272,9 @@ EXPIRED = Certificate("expired", ROOT, days=(-9, -1))
         ("grpc", [MID.server(key=ec.generate_private_key(ec.SECP521R1())), MID], "P-521"),
     ],
 )
-def test_validate_and_doctor_warn_of_what_clients_refuse(node, tmp_path, name, chain, words):
+def test_validate_and_doctor_warn_of_certificates_that_clients_would_refuse(
+    node, tmp_path, name, chain, words
+):
     install(tmp_path, *chain)
     environment = listener_variables(tmp_path, name)
     result = node.command("config validate --files", **environment)
@@ -308,7 +310,7 @@ def test_a_certificate_for_https_needs_only_the_public_name(node, tmp_path, host
     ("chain", "code"),
     [([MID.server(), MID], 0), ([MID.server()], 6), ([EXPIRED.server(), EXPIRED], 6)],
 )
-def test_the_documented_restart_stops_at_a_broken_chain(node, tmp_path, chain, code):
+def test_documented_pre_restart_validation_fails_on_a_broken_chain(node, tmp_path, chain, code):
     page = (Path(__file__).parents[4] / "docs/operations.md").read_text()
     [check] = re.findall("quorepo (config validate.*) && systemctl restart", page)
     node.found()
@@ -347,7 +349,9 @@ def test_validate_only_warns_of_a_file_that_a_start_does_not_need(node):
 
 
 @pytest.mark.parametrize("place", ["bundle", "0123abcd.0", "not-hashed.pem"])
-async def test_the_systems_cas_verify_the_api_and_no_peer(node, tmp_path, monkeypatch, place):
+async def test_system_cas_are_trusted_for_the_api_but_not_for_peers(
+    node, tmp_path, monkeypatch, place
+):
     company, own = authority("company"), node.found()
     (tmp_path / place).write_bytes("# Főtanúsítvány\n".encode() + company.certificate_pem)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "bundle"))
@@ -383,7 +387,7 @@ async def test_the_systems_cas_verify_the_api_and_no_peer(node, tmp_path, monkey
     ],
     ids=["empty", "html", "der", "expired"],
 )
-def test_a_command_names_the_fault_of_its_ca_file(run, tmp_path, content, cause):
+def test_invalid_ca_file_is_reported_with_its_cause(run, tmp_path, content, cause):
     (path := tmp_path / "ca.pem").write_bytes(content)
     result = run("status", "--ca-file", str(path), "--timeout", "0.2")
     assert f"{str(path)!r} {cause}" in result.stderr

@@ -54,7 +54,7 @@ def failure(name: str) -> FatalError:
         ("EROFS", "EROFS", True),
     ],
 )
-def test_only_errors_of_the_disk_are_noted(
+def test_only_real_disk_errors_are_recorded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, trial: str, is_noted: bool
 ) -> None:
     def refuse(**_: object) -> None:
@@ -69,7 +69,7 @@ def test_only_errors_of_the_disk_are_noted(
         assert not is_disk_error(cause, tmp_path, was_writable=False), "it was mounted so"
 
 
-async def test_a_pack_that_may_not_be_written_is_no_damage() -> None:
+async def test_permission_error_on_a_pack_write_is_not_disk_damage() -> None:
     def refuse() -> None:
         raise PermissionError(errno.EACCES, "a folder of root")
 
@@ -81,7 +81,7 @@ async def test_a_pack_that_may_not_be_written_is_no_damage() -> None:
     assert causes == ["EACCES"]
 
 
-def test_a_journal_keeps_the_cause_of_its_end(tmp_path: Path) -> None:
+def test_failed_journal_reports_its_original_cause_on_later_calls(tmp_path: Path) -> None:
     """Another thread may be the first to end the process."""
     with Journal.open(tmp_path) as journal:
         with pytest.raises(FatalError), journal._ends_journal():
@@ -92,7 +92,9 @@ def test_a_journal_keeps_the_cause_of_its_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"\0\0\xff"])
-def test_a_torn_note_counts(tmp_path: Path, content: bytes) -> None:
+def test_torn_disk_error_record_still_counts_as_a_disk_error(
+    tmp_path: Path, content: bytes
+) -> None:
     assert read_disk_error(tmp_path / "new disk") is None
     (tmp_path / FILE_NAME).write_bytes(content)
     assert read_disk_error(tmp_path) == "at an unknown time: the note is damaged"
@@ -111,7 +113,9 @@ run_child("quorepo edge", main)
 """
 
 
-async def test_an_error_during_a_stop_is_noted_and_ends_all_work(tmp_path: Path) -> None:
+async def test_disk_error_during_shutdown_is_recorded_and_exits_with_io_error(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "lock").touch()
     edge = ChildSpec("edge", (sys.executable, "-c", FAILS_AS_IT_STOPS))
     with contextlib.closing(DiskWatch(tmp_path, "127.0.0.1:0", None)) as watch:

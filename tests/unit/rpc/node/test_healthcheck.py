@@ -18,7 +18,9 @@ from quorepo.rpc.node.enrol import enrol
 
 
 @pytest.mark.parametrize("demands_a_certificate", [False, True])
-def test_it_follows_the_listener(tmp_path, monkeypatch, capsys, demands_a_certificate):
+def test_exit_code_follows_the_readiness_of_the_grpc_listener(
+    tmp_path, monkeypatch, capsys, demands_a_certificate
+):
     path = tmp_path / "quorepo.toml"
     CliRunner().invoke(root, ["init", str(tmp_path), "--bootstrap", "--name=n1", "--advertise=n1"])
     monkeypatch.setenv("QUOREPO_LISTEN__GRPC", f"127.0.0.1:{free_ports(1)[0]}")

@@ -122,7 +122,7 @@ async def test_a_hung_child_is_replaced_logged_and_counted(
         ),
     ],
 )
-async def test_a_child_that_does_not_hang_is_spared(tmp_path, code):
+async def test_child_that_is_not_hung_is_not_killed(tmp_path, code):
     async with supervised(tmp_path, code):
         for _ in range(3 * CHECKS):
             await asyncio.sleep(hangs.CHECK_INTERVAL_S)

@@ -12,7 +12,7 @@ KEYS = ("http", "grpc", "metrics", "peer", "raft", "ssh")
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_a_port_in_use_is_named_unless_a_predecessor_may_still_free_it(key):
+def test_port_in_use_is_reported_unless_a_previous_process_may_still_hold_it(key):
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
         listen = SimpleNamespace(**dict.fromkeys(KEYS) | {key: address})

@@ -214,7 +214,9 @@ def start(node, warnings):
     ("state", "key"), [(state, key) for state, (*_, tried) in STATES.items() for key in tried]
 )
 @pytest.mark.parametrize("forms", ["common", pytest.param("rare", marks=pytest.mark.slow)])
-def test_both_accept_a_file_or_both_refuse_it_by_name(tmp_path, monkeypatch, state, key, forms):
+def test_validation_and_startup_accept_and_refuse_the_same_files(
+    tmp_path, monkeypatch, state, key, forms
+):
     node = Node(tmp_path, state, key)
     monkeypatch.setattr(enrol, "_join", node.join)
     monkeypatch.setattr(file_checks, "EdgeMetrics", lambda: METRICS)  # they are slow to make
@@ -252,7 +254,7 @@ def test_a_real_node_serves_with_all_files_that_the_validation_accepts(tmp_path,
     assert "Traceback" not in log.read_text()
 
 
-def test_a_founder_names_a_ca_key_that_is_not_ecdsa(tmp_path):
+def test_non_ecdsa_ca_key_of_a_founding_node_is_reported(tmp_path):
     node = Node(tmp_path, "founder", None)
     node.paste({})
     arguments = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -out {CA_FILES[0]} -keyout"

@@ -82,7 +82,7 @@ def test_a_reused_process_id_is_not_mistaken_for_the_node(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("content", ["", "garbage", "{}", '{"pid": "x"}', "[]", "7"])
-def test_a_damaged_file_names_nobody(tmp_path: Path, content: str) -> None:
+def test_corrupt_pid_file_yields_no_running_process(tmp_path: Path, content: str) -> None:
     path = tmp_path / "n1.pid"
     path.write_text(content)
     assert find_running(path) is None

@@ -19,7 +19,7 @@ def raising(error: BaseException) -> int:
     return run_process("quorepo test", main)
 
 
-def test_each_end_has_its_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_kind_of_failure_maps_to_its_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_process("quorepo test", lambda: None) == 0
     assert run_process("quorepo test", lambda: 5) == 5
     assert raising(ConfigError("wrong", next_step="correct it")) == 78
@@ -34,14 +34,14 @@ def test_each_end_has_its_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS, errno.EBADMSG])
-def test_a_disk_that_fails_is_not_answered_by_a_restart(number: int) -> None:
+def test_disk_failure_exits_with_the_io_error_code(number: int) -> None:
     """Whoever met the error: a restart would read lost pages back as if they were there."""
     error = OSError(number, "disk")
     assert raising(error) == FatalError.EXIT_IO_ERROR == FatalError.exit_code_of(error)
     assert FatalError.exit_code_of(ConnectionResetError("peer")) == FatalError.EXIT_BUG
 
 
-def test_a_bug_keeps_its_traceback() -> None:
+def test_unexpected_error_propagates_with_its_traceback() -> None:
     with pytest.raises(OSError, match="unexpected"):
         raising(OSError(errno.EBADF, "unexpected"))
 
@@ -56,7 +56,7 @@ def test_a_child_may_open_as_many_files_as_the_system_lets_it() -> None:
     assert result.stdout == "1\n"
 
 
-def test_a_quiet_child_frees_what_only_a_cycle_holds() -> None:
+def test_idle_child_collects_reference_cycles() -> None:
     code = """
 import gc, sys, threading, weakref
 from quorepo.storage.processes import garbage, process
@@ -74,7 +74,7 @@ sys.exit(process.run_child("test", main))
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_a_child_whose_parent_is_gone_before_it_asks_ends_at_once() -> None:
+def test_child_exits_at_once_if_its_parent_already_died() -> None:
     code = "from quorepo.storage.processes.process import die_with_parent as d; d(); print('alive')"
     for parent, expected in ((str(os.getpid()), "alive\n"), ("1", "")):
         result = subprocess.run(

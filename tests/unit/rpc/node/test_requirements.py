@@ -64,7 +64,7 @@ def test_a_node_needs_a_recent_sqlite(
     assert "needs 3.37 or newer" in run("doctor", "--config", str(config)).stdout
 
 
-def test_no_new_node_begins_on_a_network_file_system(
+def test_network_file_system_is_refused_for_a_new_node_and_warned_of_otherwise(
     config: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     on("nfs4", config.parent, monkeypatch)
@@ -85,7 +85,7 @@ def test_a_data_directory_in_memory_is_warned_of(
     assert requirements.check_machine(tmp_path / "a folder beside") == []
 
 
-def test_a_file_system_for_few_repositories_is_warned_of(tmp_path, monkeypatch) -> None:
+def test_ext3_data_directory_gets_a_warning(tmp_path, monkeypatch) -> None:
     on("ext3", tmp_path, monkeypatch)
     (warning,) = requirements.check_machine(tmp_path / "data")
     assert "on ext3" in warning.what
@@ -162,7 +162,9 @@ REFUSED, WARNED, GOOD = [True], [False], []
         ("mv data other/; ln -s other/data data", GOOD),
     ],
 )
-def test_exactly_the_layouts_in_which_files_cannot_move_are_refused(tmp_path, change, expected):
+def test_only_layouts_that_prevent_renames_between_data_folders_are_refused(
+    tmp_path, change, expected
+):
     script = f'{_LAYOUT_COMMANDS}{change}\nexec "$@"'
     command = [*namespace(), "sh", "-ec", script, "sh", sys.executable, "-c", _TRY_A_LAYOUT]
     done = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, check=True)

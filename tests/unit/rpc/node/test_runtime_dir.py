@@ -12,7 +12,7 @@ import pytest
 from quorepo.rpc.node.runtime_dir import runtime_directory, sweep_stale
 
 
-def test_the_folder_is_private_short_and_gone_afterwards() -> None:
+def test_runtime_dir_is_private_has_a_short_path_and_is_removed_on_exit() -> None:
     with runtime_directory() as path:
         assert stat.S_IMODE(path.stat().st_mode) == 0o700
         assert len(os.fsencode(path / "core.sock")) <= 107
@@ -52,7 +52,7 @@ def test_the_folder_in_use_is_locked_for_cleaners_of_tmp(tmp_path: Path) -> None
         os.close(descriptor)
 
 
-def test_what_is_not_ours_is_never_swept(tmp_path: Path) -> None:
+def test_sweep_leaves_foreign_symlinked_and_new_folders_alone(tmp_path: Path) -> None:
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir(mode=0o700)
     (elsewhere / "owner").touch()
@@ -71,7 +71,7 @@ def test_what_is_not_ours_is_never_swept(tmp_path: Path) -> None:
     assert (elsewhere / "owner").exists()
 
 
-def test_a_half_made_folder_goes_once_it_is_old(tmp_path: Path) -> None:
+def test_half_created_folder_is_swept_once_it_is_old(tmp_path: Path) -> None:
     half_made = tmp_path / "quorepo-run-half"
     half_made.mkdir(mode=0o700)
     (half_made / "owner.new").touch()

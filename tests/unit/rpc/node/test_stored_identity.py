@@ -65,7 +65,7 @@ def machine(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("lost", [None, "tls", "data"])
-def test_a_new_host_name_is_named_and_the_advised_line_helps(machine, run, lost):
+def test_changed_host_name_is_reported_and_the_advised_setting_fixes_it(machine, run, lost):
     machine.form_cluster()
     if lost:
         shutil.rmtree(machine.path.parent / lost)
@@ -120,7 +120,7 @@ def test_a_lone_node_that_lost_its_tls_files_starts_with_a_warning(machine, capl
     assert "creates a new CA" in caplog.text
 
 
-def test_a_secret_that_was_replaced_too_late_is_warned_of(tmp_path, monkeypatch):
+def test_bootstrap_secret_replaced_after_the_first_start_gets_a_warning(tmp_path, monkeypatch):
     machine = Machine(tmp_path / "node", monkeypatch, ("git1:1", "git2:1"))
     first = machine.start()
     assert not list(file_warnings(machine.config))

@@ -90,7 +90,7 @@ async def test_a_child_that_never_starts_ends_the_node_unless_the_disk_is_full(t
     assert (tmp_path / "starts").stat().st_size == 6 + 5
 
 
-async def test_unreadable_blocks_are_no_failed_starts(tmp_path: Path) -> None:
+async def test_sigbus_crashes_do_not_count_as_failed_starts(tmp_path: Path) -> None:
     reads_bad_blocks = """
     import os, resource, signal, sys
     from quorepo.storage.processes.process import report_listening
@@ -104,7 +104,7 @@ async def test_unreadable_blocks_are_no_failed_starts(tmp_path: Path) -> None:
     assert await Supervisor([edge], QUICK).run() == 78
 
 
-async def test_edge_ends_before_core_is_told_to(tmp_path: Path) -> None:
+async def test_edge_exits_before_core_is_signalled_to_stop(tmp_path: Path) -> None:
     core, edge = tmp_path / "core", tmp_path / "edge"
     look = f"path.write_text(str(pathlib.Path({str(edge)!r}).exists()))"
     first = child("core", waiting(look), str(core))
@@ -169,7 +169,7 @@ async def test_a_second_signal_kills_without_waiting(tmp_path: Path) -> None:
         assert await running == 0
 
 
-def test_kill_9_of_the_supervisor_takes_every_descendant_along(tmp_path: Path) -> None:
+def test_sigkill_of_the_supervisor_kills_every_descendant(tmp_path: Path) -> None:
     script = tmp_path / "node.py"
     script.write_text(
         textwrap.dedent(
@@ -231,7 +231,7 @@ def test_backoff_doubles_to_its_limit_and_starts_over_after_a_healthy_run() -> N
     assert policy.next_backoff_s(previous, ran_s=10) == 0.1
 
 
-def test_a_node_is_core_and_edge_with_absolute_arguments(tmp_path: Path) -> None:
+def test_core_and_edge_are_spawned_with_absolute_paths(tmp_path: Path) -> None:
     _, core, edge = node_children(tmp_path / "node.toml", tmp_path / "run", 7)
     assert core.argv[:4] == (sys.executable, "-P", "-m", "quorepo.rpc.node.core_main")
     assert edge.argv[3] == "quorepo.rpc.node.edge_main"
@@ -246,7 +246,7 @@ def test_a_node_is_core_and_edge_with_absolute_arguments(tmp_path: Path) -> None
     assert core.descriptors == edge.descriptors == (7,)
 
 
-async def test_an_expendable_child_neither_ends_the_node_nor_holds_its_stop(tmp_path: Path) -> None:
+async def test_optional_child_neither_stops_the_node_nor_delays_shutdown(tmp_path: Path) -> None:
     log, core = tmp_path / "starts", tmp_path / "core"
     gives_up_then_hangs = """
     import pathlib, signal, sys

@@ -78,13 +78,15 @@ def refusal(data_dir, monkeypatch, capfd):
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_newer_level_is_refused(data_dir, refusal, is_killed):
+def test_disk_with_a_newer_feature_level_is_refused(data_dir, refusal, is_killed):
     write_disk(data_dir, LEVEL + 1, is_killed=is_killed)
     assert "start the newer quorepo again" in refusal()
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_hold_below_the_base_is_refused(data_dir, refusal, monkeypatch, is_killed):
+def test_holding_the_feature_level_below_the_base_is_refused(
+    data_dir, refusal, monkeypatch, is_killed
+):
     write_disk(data_dir, BASE_LEVEL - 1, is_killed=is_killed)
     monkeypatch.setenv("QUOREPO_HOLD_LEVEL", "1")
     said = refusal()
@@ -93,7 +95,7 @@ def test_a_hold_below_the_base_is_refused(data_dir, refusal, monkeypatch, is_kil
 
 
 @pytest.mark.parametrize("hold", ["0", "1"])
-def test_a_level_below_the_base_that_others_hold_is_refused(data_dir, refusal, monkeypatch, hold):
+def test_level_held_below_the_base_by_other_nodes_is_refused(data_dir, refusal, monkeypatch, hold):
     write_disk(data_dir, BASE_LEVEL - 1, registered=[(n, HELD) for n in ("n1", "n2", "n3")])
     monkeypatch.setenv("QUOREPO_HOLD_LEVEL", hold)
     said = refusal()
@@ -111,7 +113,7 @@ def test_a_level_below_the_base_that_others_hold_is_refused(data_dir, refusal, m
     ],
     ids=["finished", "own", "removed", "too old"],
 )
-def test_a_hold_that_stops_no_write_is_no_obstacle(data_dir, level, name, stored, removed):
+def test_level_hold_that_blocks_no_write_is_accepted(data_dir, level, name, stored, removed):
     write_disk(data_dir, level, registered=[(name, stored)], removed=removed)
     before = contents(data_dir)
     refuse_unusable_disk(data_dir, "n1", holds_level=False)
@@ -145,7 +147,7 @@ def test_an_empty_disk_is_usable_and_stays_empty(tmp_path):
 
 
 @pytest.mark.parametrize("damage", ["PRAGMA user_version=99", "UPDATE cluster_level SET level=99"])
-def test_damage_that_looks_like_a_newer_release_is_left_to_the_repair(data_dir, damage):
+def test_corruption_that_mimics_a_newer_release_passes_the_precheck(data_dir, damage):
     write_disk(data_dir, LEVEL)
     edit_state(data_dir, damage, is_damage=True)
     before = contents(data_dir)
@@ -173,20 +175,20 @@ def test_a_file_of_a_newer_format_is_refused(data_dir, monkeypatch, module):
     assert refused.value.exit_code == FatalError.EXIT_CONFIG
 
 
-def test_a_damaged_vote_is_left_to_the_start(data_dir):
+def test_damaged_vote_file_passes_the_precheck(data_dir):
     write_member(data_dir)
     (data_dir / "votes" / "group-0.vote").write_bytes(b"damaged")
     refuse_unusable_disk(data_dir, "n1", holds_level=False)
 
 
-def test_a_state_that_is_out_of_service_is_left_to_the_repair(data_dir):
+def test_out_of_service_state_passes_the_precheck(data_dir):
     write_disk(data_dir, LEVEL + 1)
     Path(out_of_service_file(GroupLayout(data_dir, 0))).touch()
     refuse_unusable_disk(data_dir, "n1", holds_level=False)
 
 
 @pytest.mark.parametrize("content", [b"", b"S"])
-def test_a_truncated_state_is_left_to_the_repair(data_dir, content):
+def test_truncated_state_passes_the_precheck(data_dir, content):
     write_disk(data_dir, LEVEL, is_killed=True)
     (path,) = data_dir.glob("groups/0/state.*.sqlite3")
     path.write_bytes(content)
@@ -196,6 +198,6 @@ def test_a_truncated_state_is_left_to_the_repair(data_dir, content):
     assert contents(data_dir) == before
 
 
-def test_an_emptied_disk_is_usable_with_the_former_replicas_record_of_starts(tmp_path):
+def test_emptied_disk_with_an_old_boot_record_is_usable(tmp_path):
     boots.begin_boot(tmp_path, "n1@former")
     refuse_unusable_disk(tmp_path, "n1", holds_level=False)

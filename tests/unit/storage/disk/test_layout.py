@@ -71,13 +71,13 @@ def test_a_half_built_repository_is_built_again(layout: GroupLayout) -> None:
     assert git_bytes("rev-parse", "--git-dir", cwd=layout.repository(repository_id)) == b".\n"
 
 
-def test_a_repository_id_never_points_elsewhere(layout: GroupLayout) -> None:
+def test_non_alphanumeric_repository_id_is_refused(layout: GroupLayout) -> None:
     for name in ("", "..", "a/b", "a.b", "ä"):
         with pytest.raises(ValueError, match="alphanumeric"):
             layout.repository(name)
 
 
-def test_a_promoted_pack_is_only_in_its_repository(layout: GroupLayout) -> None:
+def test_promoted_pack_moves_from_quarantine_to_its_repository(layout: GroupLayout) -> None:
     repository_id = new_repository(layout)
     stage(layout)
     promote_pack(layout, repository_id, DIGEST)
@@ -86,7 +86,7 @@ def test_a_promoted_pack_is_only_in_its_repository(layout: GroupLayout) -> None:
     assert os.listdir(layout.quarantine) == []
 
 
-def test_what_is_known_of_a_pack_goes_with_it(layout: GroupLayout) -> None:
+def test_derived_files_move_with_their_pack(layout: GroupLayout) -> None:
     repository_id = new_repository(layout)
     stage(layout)
     layout.quarantine_derived(DIGEST, ROOTS_KIND).write_bytes(b"roots")
@@ -100,7 +100,7 @@ def test_what_is_known_of_a_pack_goes_with_it(layout: GroupLayout) -> None:
     assert derived_path(pack, DIGEST, ROOTS_KIND).read_bytes() == b"roots"
 
 
-def test_a_promotion_that_died_between_the_files_is_finished(layout: GroupLayout) -> None:
+def test_promotion_interrupted_between_pack_and_index_can_be_retried(layout: GroupLayout) -> None:
     repository_id = new_repository(layout)
     stage(layout)
     with (
@@ -114,7 +114,7 @@ def test_a_promotion_that_died_between_the_files_is_finished(layout: GroupLayout
     assert all(path.exists() for path in layout.pack_paths(repository_id, DIGEST))
 
 
-def test_one_staged_pack_serves_two_repositories(layout: GroupLayout) -> None:
+def test_staged_pack_can_be_promoted_to_several_repositories(layout: GroupLayout) -> None:
     first, second, third = (new_repository(layout) for _ in range(3))
     stage(layout)
     for repository_id in (first, second):
@@ -125,7 +125,7 @@ def test_one_staged_pack_serves_two_repositories(layout: GroupLayout) -> None:
     assert [p.read_bytes() for p in layout.pack_paths(third, DIGEST)] == [b".pack", b".idx"]
 
 
-def test_halves_of_a_pack_are_linked_from_wherever_they_are(layout: GroupLayout) -> None:
+def test_pack_and_index_in_different_folders_are_both_linked(layout: GroupLayout) -> None:
     """A power cut may leave the two files in two folders."""
     first, second, third = (new_repository(layout) for _ in range(3))
     stage(layout)
@@ -135,7 +135,7 @@ def test_halves_of_a_pack_are_linked_from_wherever_they_are(layout: GroupLayout)
     assert [p.read_bytes() for p in layout.pack_paths(second, DIGEST)] == [b".pack", b".idx"]
 
 
-def test_a_pack_staged_again_leaves_quarantine(layout: GroupLayout) -> None:
+def test_promoting_a_pack_again_removes_its_quarantined_copy(layout: GroupLayout) -> None:
     repository_id = new_repository(layout)
     stage(layout)
     promote_pack(layout, repository_id, DIGEST)
@@ -144,7 +144,7 @@ def test_a_pack_staged_again_leaves_quarantine(layout: GroupLayout) -> None:
     assert os.listdir(layout.quarantine) == []
 
 
-def test_promoting_what_is_nowhere_fails(layout: GroupLayout) -> None:
+def test_promoting_a_missing_pack_fails(layout: GroupLayout) -> None:
     with pytest.raises(FileNotFoundError):
         promote_pack(layout, new_repository(layout), DIGEST)
 
@@ -160,7 +160,7 @@ def test_a_retired_repository_is_gone_but_its_packs_stay_on_the_disk(layout: Gro
     assert packs_anywhere(layout) == {DIGEST}
 
 
-def test_only_complete_pairs_are_held(layout: GroupLayout) -> None:
+def test_pack_without_an_index_is_not_listed(layout: GroupLayout) -> None:
     other = bytes(32)
     stage(layout)
     stage(layout, other)

@@ -35,7 +35,7 @@ def packs(folder: Path) -> list[str]:
     return sorted(path.name for path in (folder / "objects" / "pack").iterdir())
 
 
-def test_replay_of_a_push_into_a_retired_repository_brings_its_packs_back(
+def test_replayed_push_into_a_retired_repository_restores_its_packs(
     layout: GroupLayout,
 ) -> None:
     repository_id = new_repository_id()
@@ -51,7 +51,7 @@ def test_replay_of_a_push_into_a_retired_repository_brings_its_packs_back(
     assert packs(layout.retired / f"{repository_id}.git") == whole
 
 
-def test_two_halves_of_a_retired_repository_become_one(layout: GroupLayout) -> None:
+def test_retiring_a_repository_again_merges_both_folders(layout: GroupLayout) -> None:
     """Left by an earlier version, which built the folder anew."""
     repository_id = new_repository_id()
     push(layout, repository_id, 1)
@@ -64,7 +64,7 @@ def test_two_halves_of_a_retired_repository_become_one(layout: GroupLayout) -> N
     assert len(packs(layout.retired / f"{repository_id}.git")) == 4
 
 
-def test_a_failing_rename_back_leaves_the_packs_in_retired(layout: GroupLayout) -> None:
+def test_failed_unretire_leaves_the_packs_in_the_retired_folder(layout: GroupLayout) -> None:
     repository_id = new_repository_id()
     push(layout, repository_id, 1)
     retire_repository(layout, repository_id)

@@ -14,7 +14,7 @@ OID = hashlib.sha256(CONTENT).digest()
 
 
 @pytest.mark.parametrize("is_small", [False, True])
-def test_the_file_is_synced_before_its_name_and_all_new_folders_after(
+def test_file_is_synced_before_its_rename_and_new_folders_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_small: bool
 ) -> None:
     (layout := GroupLayout(tmp_path, 1)).create()

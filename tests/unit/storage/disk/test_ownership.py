@@ -31,7 +31,7 @@ def test_a_container_runs_as_root_on_a_volume_of_any_user(tmp_path, owner):
     refuse_root(tmp_path)
 
 
-def test_a_new_node_in_the_folder_of_a_service_account_is_that_accounts(tmp_path):
+def test_init_in_a_service_accounts_folder_creates_files_owned_by_that_account(tmp_path):
     os.chown(tmp_path, uid := pwd.getpwnam("daemon").pw_uid, -1)
     run_quorepo("init", tmp_path / "n1", "--bootstrap", "--name=n1", "--advertise=127.0.0.1")
     assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {uid}

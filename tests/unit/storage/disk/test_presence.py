@@ -21,7 +21,7 @@ def test_files_folders_and_absent_paths_are_told_apart(tmp_path):
 
 
 @pytest.mark.parametrize("check", [exists, is_dir, is_file])
-def test_error_is_raised_unless_the_caller_gives_its_answer(tmp_path, check):
+def test_stat_error_is_raised_unless_on_error_is_given(tmp_path, check):
     bad = tmp_path / "bad"
     bad.symlink_to("bad")
 

@@ -30,7 +30,7 @@ def test_new_schedules_are_spread_over_the_first_interval(on_day):
     assert 0 == due[0] == due[1] < due[2] < due[3] == 60
 
 
-def test_a_run_under_a_clock_that_was_ahead_delays_nothing(on_day, tmp_path):
+def test_run_recorded_with_a_future_time_does_not_delay_the_job(on_day, tmp_path):
     on_day(400).finish()
     assert not on_day(399.999).is_due()
     assert on_day(1).is_due()

@@ -38,7 +38,7 @@ def disk(monkeypatch):
         yield disk
 
 
-def test_each_file_is_synced_once_and_only_a_slow_disk_costs_threads(disk, paths):
+def test_each_file_is_synced_once_and_threads_are_used_only_on_a_slow_disk(disk, paths):
     for sync_s, uses_threads in ((0.0002, False), (0.005, True), (0.0002, False)):
         disk.now += 60
         disk.sync_s, disk.synced, disk.threads = sync_s, [], set()
@@ -61,7 +61,7 @@ def test_sixteen_slow_syncs_overlap_and_any_failure_is_raised(disk, paths, monke
         syncing.fsync_paths(paths[:16])
 
 
-def test_without_a_thread_each_file_is_synced_once_and_none_later(disk, paths, monkeypatch):
+def test_each_file_is_synced_once_even_if_no_thread_can_start(disk, paths, monkeypatch):
     def refuse(_thread):
         raise RuntimeError("can't start new thread")
 

@@ -30,7 +30,7 @@ def contents(layout: GroupLayout) -> list[bytes]:
 
 
 @pytest.mark.parametrize("swept", [(), (0,), (1,), (0, 1)])
-def test_spare_files_are_used_up_and_one_that_was_swept_is_replaced(
+def test_precreated_temp_files_are_used_and_a_deleted_one_is_replaced(
     layout: GroupLayout, swept: tuple[int, ...]
 ) -> None:
     ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
@@ -46,7 +46,7 @@ def test_spare_files_are_used_up_and_one_that_was_swept_is_replaced(
         assert [p.stat().st_ino for p in layout.pack_paths(REPOSITORY, DIGEST)] == inodes
 
 
-def test_a_pack_is_never_silently_left_out(layout: GroupLayout) -> None:
+def test_storing_a_pack_in_a_missing_repository_raises(layout: GroupLayout) -> None:
     """A missing repository looks like a spare file that was swept."""
     with pytest.raises(FileNotFoundError):
         store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX, [precreate_temporary_file(layout)])
@@ -62,7 +62,7 @@ def test_each_file_is_opened_once_and_short_writes_continue(layout: GroupLayout)
     assert calls.open.call_count == 2
 
 
-def test_a_sync_covers_both_files_and_both_folders(layout: GroupLayout) -> None:
+def test_sync_covers_pack_index_and_both_folders(layout: GroupLayout) -> None:
     ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
     store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX)
     synced = []

@@ -54,7 +54,9 @@ FILTERS = (
 
 
 @pytest.mark.parametrize(("seed", "storage", "tables"), STATES)
-def test_any_answer_is_complete_usable_and_allowed(tmp_path, monkeypatch, seed, storage, tables):
+def test_random_fetch_gets_a_complete_valid_pack_of_allowed_objects(
+    tmp_path, monkeypatch, seed, storage, tables
+):
     name = f"{seed} {storage} {tables}"
     # Each has its own generator, so that a new threshold changes no other draw.
     lowered = {key: TINY[key] for key in TINY if random.Random(name + key).random() < 0.8}

@@ -63,7 +63,7 @@ def test_generations_grow_from_parent_to_child(skewed: StoredRepository) -> None
     ]
 
 
-def test_ranges_are_exact_whatever_the_clocks_say(skewed: StoredRepository) -> None:
+def test_commit_ranges_are_exact_despite_clock_skew(skewed: StoredRepository) -> None:
     reader = CommitReader(skewed.objects())
     chance = random.Random(7)
     tips = skewed.view().tips()
@@ -99,7 +99,7 @@ def test_a_damaged_graph_is_made_again(skewed: StoredRepository) -> None:
         assert path.read_bytes() == intact
 
 
-def test_a_history_of_any_length_is_no_recursion() -> None:
+def test_generations_of_a_long_history_are_computed_without_recursion() -> None:
     oids = [number.to_bytes(20, "big") for number in range(50_000)]
     chain = {oid: Commit(b"", (oids[n - 1],) if n else (), 0) for n, oid in enumerate(oids)}
     commits = dict(reversed(chain.items()))
@@ -107,7 +107,7 @@ def test_a_history_of_any_length_is_no_recursion() -> None:
     assert commits[oids[-1]].generation == 49_999
 
 
-def test_without_space_for_it_it_lives_in_memory(skewed: StoredRepository) -> None:
+def test_unwritable_graph_is_kept_in_memory(skewed: StoredRepository) -> None:
     info = skewed.objects().packs[0].path.parent.parent / "info"
     for path in info.glob("*"):
         path.unlink()
@@ -116,7 +116,7 @@ def test_without_space_for_it_it_lives_in_memory(skewed: StoredRepository) -> No
     assert sum(graph.count for graph in commit_graphs(fresh(skewed))) == 300
 
 
-def test_files_of_packs_that_are_gone_are_removed(skewed: StoredRepository) -> None:
+def test_derived_files_of_deleted_packs_are_removed(skewed: StoredRepository) -> None:
     commit_graphs(fresh(skewed))
     kept = files(skewed)
     old = kept[0].with_name(f"quorepo-{'ab' * 32}.roots")
@@ -134,7 +134,7 @@ def test_files_of_packs_that_are_gone_are_removed(skewed: StoredRepository) -> N
     assert left == [unfinished, foreign]
 
 
-def test_a_full_cache_is_emptied_and_the_walk_stays_whole(
+def test_walk_stays_complete_when_the_commit_cache_overflows(
     skewed: StoredRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(commit_reader, "COMMITS_CACHED_MAX", 7)

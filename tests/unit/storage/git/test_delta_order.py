@@ -72,7 +72,7 @@ def push_and_join(store, objects, chance):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_any_selection_of_any_packs_has_its_bases_first(tmp_path, monkeypatch, seed):
+def test_delta_bases_precede_their_deltas_in_any_selection_of_packs(tmp_path, monkeypatch, seed):
     chance = random.Random(seed)
     set_thresholds(monkeypatch, **{key: TINY[key] for key in TINY if chance.random() < 0.5})
     store = PackStore(tmp_path / "data", chance.choice(list(ObjectFormat)))
@@ -96,7 +96,7 @@ def test_any_selection_of_any_packs_has_its_bases_first(tmp_path, monkeypatch, s
         assert received(result, out, store.object_format, ofs_delta=form.ofs_delta) == wanted
 
 
-def test_large_base_that_moves_forward_is_still_sent_from_its_stored_pack(tmp_path):
+def test_reordered_large_base_is_streamed_from_its_stored_pack(tmp_path):
     """A shallow clone after an edit of a large file must not copy that file."""
     store = PackStore(tmp_path / "data")
     old = random.Random(1).randbytes(1 << 20)
@@ -164,7 +164,7 @@ class FirstPush:
 @pytest.mark.parametrize("by_id", [False, True])
 @pytest.mark.parametrize("roots", ["pushed", "older", "lost"])
 @pytest.mark.parametrize(("spec", "objects"), [(None, 604), (b"blob:none", 4)])
-def test_closed_pack_has_its_bases_first_and_is_scanned_at_most_once(
+def test_self_contained_pack_is_sent_bases_first_and_scanned_at_most_once(
     tmp_path, monkeypatch, by_id, roots, spec, objects
 ):
     pushed = FirstPush(tmp_path, by_id=by_id)

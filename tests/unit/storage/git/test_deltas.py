@@ -19,7 +19,7 @@ TEXTS = st.one_of(st.binary(max_size=300), LINES.map(b"".join))
 
 
 @given(base=TEXTS, target=TEXTS)
-def test_any_two_contents_round_trip(base: bytes, target: bytes) -> None:
+def test_delta_of_any_two_contents_round_trips(base: bytes, target: bytes) -> None:
     delta = make_delta(base, target)
     assert b"".join(apply_delta(base, delta)) == target
     assert b"".join(apply_delta(target, reverse_delta(delta, base))) == base
@@ -36,14 +36,14 @@ def test_edited_texts_round_trip(seed: int) -> None:
     assert b"".join(apply_delta(base, make_delta(base, bytes(target)))) == target
 
 
-def test_two_edits_far_apart_cost_two_edits() -> None:
+def test_two_distant_edits_give_a_small_delta() -> None:
     lines = [b"line %d of a long text\n" % number for number in range(20_000)]
     base = b"".join(lines)
     lines[17], lines[19_900] = b"changed\n", b"changed too\n"
     assert len(make_delta(base, b"".join(lines))) < 100
 
 
-def test_one_entry_of_a_large_tree_costs_one_entry() -> None:
+def test_few_changed_entries_of_a_large_tree_give_a_small_delta() -> None:
     entries = [b"100644 file-%04d\0" % number + bytes([number % 251]) * 20 for number in range(900)]
     base = b"".join(entries)
     entries[3] = entries[3][:-20] + b"x" * 20
@@ -82,7 +82,7 @@ def test_git_reads_every_delta(tmp_path, shape):
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_a_delta_costs_what_was_edited_with_or_without_lines(shape):
+def test_delta_size_is_proportional_to_the_edits_for_any_content_type(shape):
     chance = random.Random(shape)
     fresh = functools.partial(SHAPES[shape], chance)
     base = fresh(300_000)
@@ -102,7 +102,7 @@ def test_a_delta_with_moved_and_overlapping_copies_is_reversed(shape):
     assert len(reverse_delta(make_delta(base, target), base)) < 200
 
 
-def test_moved_parts_of_a_large_file_are_found_beyond_three_bytes_of_offset():
+def test_moved_blocks_are_found_at_offsets_above_16_mib():
     base = random.Random(1).randbytes(17 << 20)
     target = base[-300_001:] + b"new" + base[:-300_001]
     delta = make_delta(base, target)

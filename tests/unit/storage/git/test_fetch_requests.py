@@ -56,7 +56,7 @@ def view(**changes: object) -> RefsView:
     return RefsView(**values)  # type: ignore[arg-type]
 
 
-def test_v0_request() -> None:
+def test_v0_request_is_parsed() -> None:
     features = (
         b" multi_ack_detailed no-done side-band-64k thin-pack ofs-delta include-tag agent=g/1"
     )
@@ -84,7 +84,7 @@ def test_v0_request() -> None:
     assert sent(request) == request
 
 
-def test_v0_request_of_a_client_without_capabilities() -> None:
+def test_v0_client_without_capabilities_gets_an_unframed_pack() -> None:
     request = fetch_parser.parse_v0_request(lines(b"want " + AX) + FLUSH + lines(b"done"))
     assert request == FetchRequest(version=0, wants=(A,), done=True)
     assert fetch_answer.sends_pack(request, Negotiation())
@@ -94,7 +94,7 @@ def test_v0_request_of_a_client_without_capabilities() -> None:
     assert fetch_answer.fetch_epilogue(request) == b""
 
 
-def test_v0_request_for_shallow_lines_only() -> None:
+def test_v0_deepen_request_without_done_gets_shallow_lines_but_no_pack() -> None:
     request = fetch_parser.parse_v0_request(lines(b"want " + AX, b"deepen 1") + FLUSH)
     assert not fetch_answer.sends_pack(request, Negotiation(ready=True))
     answer = fetch_answer.fetch_preamble(request, Negotiation(shallow=(A,)))
@@ -139,7 +139,7 @@ def test_v0_request_for_shallow_lines_only() -> None:
         ),
     ],
 )
-def test_v0_acknowledgments(
+def test_v0_acks_follow_the_multi_ack_mode(
     mode: bytes, common: tuple[bytes, ...], ready: bool, done: bool, expected: list[bytes]
 ) -> None:
     end = lines(b"done") if done else FLUSH
@@ -150,7 +150,7 @@ def test_v0_acknowledgments(
     assert fetch_answer.sends_pack(request, negotiation) == (done or b"no-done" in mode)
 
 
-def test_v2_fetch_request() -> None:
+def test_v2_fetch_request_is_parsed() -> None:
     body = v2(
         b"fetch",
         b"thin-pack",
@@ -212,7 +212,7 @@ def test_v2_fetch_request() -> None:
         ((), Negotiation(), []),
     ],
 )
-def test_v2_sections(
+def test_v2_response_sections_follow_the_negotiation(
     arguments: tuple[bytes, ...], negotiation: Negotiation, expected: list[Packet]
 ) -> None:
     request = fetch_parser.parse_v2_request(v2(b"fetch", *arguments))
@@ -250,7 +250,7 @@ def test_v2_sections(
         (b"001x", "bad line length"),
     ],
 )
-def test_v2_refusals(body: bytes, words: str) -> None:
+def test_invalid_v2_request_is_refused(body: bytes, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         fetch_parser.parse_v2_request(body)
 
@@ -264,12 +264,12 @@ def test_v2_refusals(body: bytes, words: str) -> None:
         (lines(b"want " + AX + b" object-format=sha256") + FLUSH, "mismatched object format"),
     ],
 )
-def test_v0_refusals(body: bytes, words: str) -> None:
+def test_invalid_v0_request_is_refused(body: bytes, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         fetch_parser.parse_v0_request(body)
 
 
-def test_probe_asks_for_nothing() -> None:
+def test_empty_request_gets_an_empty_response() -> None:
     for request in (
         fetch_parser.parse_v0_request(FLUSH),
         fetch_parser.parse_v0_request(b""),
@@ -281,7 +281,7 @@ def test_probe_asks_for_nothing() -> None:
         assert fetch_answer.fetch_preamble(request, Negotiation()) == b""
 
 
-def test_lines_are_limited() -> None:
+def test_negotiation_over_the_line_limit_is_refused() -> None:
     body = v2(b"fetch", *[b"have " + AX] * 50)
     with pytest.raises(LimitExceeded) as caught:
         fetch_parser.parse_v2_request(body, lines_max=40)
@@ -338,11 +338,11 @@ def test_fuzzed_requests_raise_only_our_errors(body: bytes, head: bytes, end: by
         (b"combine:tree:5+combine:tree:2%2Bcombine:blob:none", ObjectFilter(0, 2)),
     ],
 )
-def test_filters(text: bytes, expected: ObjectFilter) -> None:
+def test_filter_specs_are_parsed(text: bytes, expected: ObjectFilter) -> None:
     assert parse_filter(text) == expected
 
 
-def test_ls_refs() -> None:
+def test_ls_refs_honours_prefixes_peel_symrefs_and_unborn() -> None:
     def ask(*arguments: bytes, **changes: object) -> list[Packet]:
         request = fetch_parser.parse_v2_request(v2(b"ls-refs", *arguments))
         assert isinstance(request, fetch_request.LsRefsRequest)
@@ -374,7 +374,7 @@ def test_ls_refs() -> None:
     assert ask(b"symrefs", b"ref-prefix HEAD", **detached) == [BX + b" HEAD\n", Marker.FLUSH]
 
 
-def test_advertisements() -> None:
+def test_advertisements_list_refs_and_capabilities() -> None:
     first, *others = read_all(advertise_upload_pack_v0(view()))
     assert isinstance(first, bytes)
     ref, capabilities = first.split(b"\0")
@@ -407,7 +407,7 @@ def test_empty_repository_advertises_capabilities_only() -> None:
     assert advertise_receive_pack(empty)[4:].startswith(b"0" * 40 + b" capabilities^{}\0")
 
 
-def test_a_name_of_deepen_not_counts_once() -> None:
+def test_duplicate_deepen_not_names_are_deduplicated() -> None:
     """Each was looked up by itself: a hundred thousand lines took the event loop for a minute."""
     lines = [b"deepen-not v1", b"deepen-not v2"] * 1000
     request = fetch_parser.parse_v2_request(v2(b"fetch", *lines, b"want " + AX))
@@ -415,7 +415,7 @@ def test_a_name_of_deepen_not_counts_once() -> None:
     assert request.deepen_not == (b"v1", b"v2")
 
 
-def test_names_of_deepen_not_are_resolved_in_the_view() -> None:
+def test_deepen_not_names_resolve_to_ref_tips() -> None:
     def ask(name: bytes) -> list[str]:
         request = FetchRequest(version=2, wants=(A,), deepen_not=(name,))
         return [oid.hex() for oid in upload_pack.excluded_tips(request, view())]
@@ -426,7 +426,7 @@ def test_names_of_deepen_not_are_resolved_in_the_view() -> None:
         ask(b"gone")
 
 
-def test_a_client_that_wants_no_progress_is_told_none() -> None:
+def test_no_progress_option_suppresses_progress() -> None:
     for words, told in ((), encode(b"\x02half\n")), ((b"no-progress",), b""):
         request = fetch_parser.parse_v2_request(v2(b"fetch", *words, b"want " + AX))
         assert isinstance(request, FetchRequest)
@@ -434,7 +434,7 @@ def test_a_client_that_wants_no_progress_is_told_none() -> None:
         assert fetch_answer.progress_frames(request, "half\n") == told
 
 
-def test_infinite_depth_is_gits() -> None:
+def test_gits_infinite_depth_is_accepted_and_a_larger_one_refused() -> None:
     body = v2(b"fetch", b"deepen 2147483647")
     request = fetch_parser.parse_v2_request(body)
     assert isinstance(request, FetchRequest)
@@ -481,7 +481,7 @@ def test_v2_sideband_all_frames_every_line_and_no_marker() -> None:
     assert fetch_answer.request_error(plain, "no").startswith(encode(b"ERR no"))
 
 
-def test_v2_object_info_request_and_answer() -> None:
+def test_v2_object_info_returns_sizes() -> None:
     body = v2(b"object-info", b"size", b"oid " + AX, b"oid " + BX)
     request = fetch_parser.parse_v2_request(body)
     assert request == ObjectInfoRequest((A, B), size=True)
@@ -490,7 +490,7 @@ def test_v2_object_info_request_and_answer() -> None:
     assert object_info.object_info_answer(ObjectInfoRequest(), []) == FLUSH
 
 
-def test_what_a_client_says_of_itself_is_kept_for_the_log() -> None:
+def test_agent_and_session_id_are_parsed() -> None:
     head = (b"agent=git/9", b"session-id=abc", b"server-option=a=b", b"server-option=")
     request = fetch_parser.parse_v2_request(v2(b"fetch", b"want " + AX, head=head))
     assert isinstance(request, FetchRequest)

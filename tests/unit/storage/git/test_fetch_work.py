@@ -121,14 +121,14 @@ def answer_and_reads(store, tip, folder, wants, **fields):
 
 
 @pytest.mark.parametrize("spec", [None, b"blob:none", b"blob:limit=1k", b"object:type=blob"])
-def test_a_clone_reads_only_the_trees_that_no_table_knows(grown, tmp_path, spec):
+def test_clone_reads_only_trees_not_covered_by_precomputed_tables(grown, tmp_path, spec):
     store, line = grown
     kept = spec and parse_filter(spec)
     assert answer_and_reads(store, line[-1], tmp_path, (line[-1],), filter=kept)[1] < 80
 
 
 @pytest.mark.parametrize("age", [5, 140, -3])
-def test_an_old_file_is_found_visible_without_the_newer_trees(source, grown, tmp_path, age):
+def test_reachability_check_of_an_old_blob_skips_newer_trees(source, grown, tmp_path, age):
     store, line = grown
     changed = git_bytes("diff-tree", "-r", line[age - 1].hex(), line[age].hex(), cwd=source)
     wants = (bytes.fromhex(changed.split()[3].decode()),)
@@ -172,7 +172,7 @@ def test_later_tips_are_read_only_if_the_first_do_not_reach_a_file(wide, monkeyp
     reachability.check_wants(reader, files[1][:30], [line[0], line[2]])
 
 
-def test_an_old_checkout_is_found_visible_by_its_tree(wide):
+def test_reachability_check_of_an_old_checkouts_blobs_needs_few_lookups(wide):
     reader, line, files = wide
     with mock.patch.object(reachability, "_brought_by", wraps=reachability._brought_by) as lookup:
         reachability.check_wants(reader, files[0], line[2:])
@@ -205,7 +205,7 @@ def test_unmerged_api_commits_arrive_as_small_deltas(tmp_path):
 
 
 @pytest.mark.parametrize("are_whole", [False, True])
-def test_two_versions_that_are_wanted_by_id_share_their_content(tmp_path, are_whole):
+def test_two_similar_blobs_fetched_by_id_are_sent_as_base_and_delta(tmp_path, are_whole):
     store, writer = PackStore(tmp_path / "data"), PackWriter()
     base = random.Random(1).randbytes(30_000)
     versions = [base + b"one", base + b"two"]

@@ -55,18 +55,18 @@ def test_the_server_is_ready_once_every_want_reaches_a_common_commit(repo, versi
 
 
 @pytest.mark.parametrize("fields", [{"done": True}, {"wait_for_done": True}, {"wants": ()}])
-def test_ready_is_not_said_to_a_client_that_does_not_ask_for_it(repo, fields):
+def test_ready_is_not_sent_unless_the_client_is_still_negotiating(repo, fields):
     assert answer(repo, fetch(repo, repo.main[5], **fields)) == Negotiation((repo.main[5],))
 
 
-def test_a_common_commit_below_a_shallow_end_suffices_only_after_the_last_have(repo):
+def test_common_commit_below_the_shallow_boundary_gives_ready_only_after_the_last_have(repo):
     request = fetch(repo, repo.main[2], client_shallow=(repo.main[6],))
     assert answer(repo, request).ready
     assert not answer(repo, replace(request, haves=(repo.main[2], *FULL_ROUND))).ready
     assert not answer(repo, replace(request, version=0)).ready
 
 
-def test_a_depth_ends_the_history_of_a_clone(repo):
+def test_clone_depth_sets_the_shallow_boundary(repo):
     assert answer(repo, fetch(repo, depth=3)) == Negotiation(shallow=(repo.main[7],))
 
 
@@ -76,7 +76,7 @@ def deepen(repo, *haves, depth=2, **fields):
     return fetch(repo, *haves, depth=depth, **fields)
 
 
-def test_deepening_sets_no_end_in_a_branch_that_the_client_has_named(repo):
+def test_deepen_sets_no_shallow_boundary_in_a_branch_that_the_client_has(repo):
     assert answer(repo, deepen(repo, repo.main[9])).shallow == (repo.main[3],)
     assert answer(repo, deepen(repo, repo.main[9], repo.side)).shallow == ()
 
@@ -88,7 +88,7 @@ def test_haves_do_not_move_the_boundary_before_protocol_2(repo):
 
 
 @pytest.mark.parametrize("more_ends", [0, 1])
-def test_deepening_waits_for_all_haves_if_another_branch_runs_through_the_new_end(repo, more_ends):
+def test_deepen_waits_for_all_haves_if_another_branch_crosses_the_new_boundary(repo, more_ends):
     ends = (repo.main[5], repo.other)[: 1 + more_ends]
     request = deepen(repo, repo.main[9], *FULL_ROUND, client_shallow=ends)
     assert not answer(repo, request).ready
@@ -102,7 +102,7 @@ def test_an_absolute_depth_does_not_wait_for_other_branches(repo):
     assert (found.ready, found.shallow) == (True, (repo.main[3],))
 
 
-def test_clones_and_finished_negotiations_get_the_same_answer_at_once(repo):
+def test_inline_negotiation_of_clones_and_done_requests_matches_the_worker(repo):
     for request in (
         fetch(repo),
         fetch(repo, depth=1),
@@ -112,7 +112,7 @@ def test_clones_and_finished_negotiations_get_the_same_answer_at_once(repo):
         assert try_negotiate_inline(repo.packs, request, repo.tips) == answer(repo, request)
 
 
-def test_more_rounds_and_other_boundaries_are_left_to_a_worker(repo):
+def test_multi_round_and_complex_shallow_negotiations_are_left_to_a_worker(repo):
     for request in (
         fetch(repo, repo.main[5]),
         fetch(repo, depth=1, client_shallow=(repo.main[9],)),
@@ -124,7 +124,7 @@ def test_more_rounds_and_other_boundaries_are_left_to_a_worker(repo):
         assert try_negotiate_inline(repo.packs, request, repo.tips) is None, request
 
 
-def test_a_hidden_want_or_a_missing_tip_is_never_granted(repo):
+def test_hidden_want_or_missing_tip_is_not_found(repo):
     [missing] = unknown(1)
     for want, tips in ((repo.hidden, repo.tips), (missing, [*repo.tips, missing])):
         request = fetch(repo, wants=(repo.main[9], want))
@@ -138,7 +138,7 @@ def test_very_many_haves_are_left_to_a_worker(repo):
     assert try_negotiate_inline(repo.packs, request, repo.tips) is None
 
 
-def test_among_many_tips_only_a_tip_is_granted_at_once(repo):
+def test_with_many_tips_only_wants_that_are_tips_are_negotiated_inline(repo):
     tips = repo.tips * 34
     assert try_negotiate_inline(repo.packs, fetch(repo), tips) == Negotiation()
     assert try_negotiate_inline(repo.packs, fetch(repo, wants=(repo.main[8],)), tips) is None

@@ -32,13 +32,13 @@ SHA1 = ObjectFormat.SHA1
 
 
 @given(type_num=st.sampled_from([1, 2, 3, 4]), size=st.integers(0, 1 << 40))
-def test_headers_are_read_back(type_num: int, size: int) -> None:
+def test_object_headers_round_trip(type_num: int, size: int) -> None:
     header = parse_entry_header(encode_header(type_num, size) + b"\0", 0, 20)
     assert (header.type_num, header.size) == (type_num, size)
 
 
 @given(distance=st.integers(1, 1 << 50))
-def test_distances_are_read_back(distance: int) -> None:
+def test_ofs_delta_offsets_round_trip(distance: int) -> None:
     entry = encode_header(OFS_DELTA, 9) + encode_distance(distance)
     assert parse_entry_header(entry, 0, 20).base_offset == -distance
 
@@ -60,7 +60,7 @@ def pack_of(folder: Path, name: str, base: bytes, result: bytes, *others: bytes)
 
 
 @pytest.mark.parametrize("ofs_delta", [False, True])
-def test_deltas_of_each_other_in_two_packs_are_no_trap(tmp_path: Path, ofs_delta: bool) -> None:
+def test_mutual_deltas_in_two_packs_give_a_valid_pack(tmp_path: Path, ofs_delta: bool) -> None:
     """x is a delta of y in one pack, y one of x in the other: neither may wait for the other."""
     x, y, z, w = b"x" * 40 + b"1\n", b"x" * 40 + b"22\n", b"only in b\n", b"only in a\n"
     packs = [pack_of(tmp_path, "a", y, x, w), pack_of(tmp_path, "b", x, y, z)]
@@ -78,7 +78,7 @@ def test_deltas_of_each_other_in_two_packs_are_no_trap(tmp_path: Path, ofs_delta
         assert set(PackFile(out, out.with_suffix(".idx"), b"", SHA1).iter_oids()) == set(oids)
 
 
-def test_progress_is_told_at_most_every_half_second(
+def test_progress_is_reported_at_most_every_half_second(
     stored: StoredRepository, tmp_path: Path
 ) -> None:
     view = stored.view()
@@ -94,9 +94,7 @@ def test_progress_is_told_at_most_every_half_second(
     assert 4 < len(told) < next(ticks) / 4
 
 
-def test_nothing_is_told_of_work_that_is_over_at_once(
-    stored: StoredRepository, tmp_path: Path
-) -> None:
+def test_fast_build_reports_no_progress(stored: StoredRepository, tmp_path: Path) -> None:
     request = FetchRequest(version=2, wants=tuple(stored.view().tips()), done=True)
     told: list[str] = []
     reader = CommitReader(stored.objects())
@@ -124,7 +122,7 @@ def test_failed_build_leaves_no_file(stored: StoredRepository, tmp_path: Path) -
     assert list(tmp_path.glob("out*")) == []
 
 
-def test_full_disk_is_told_as_such(stored: StoredRepository, tmp_path: Path) -> None:
+def test_full_disk_raises_storage_full(stored: StoredRepository, tmp_path: Path) -> None:
     request = FetchRequest(version=2, wants=tuple(stored.view().tips()), done=True)
 
     def fail(line: str) -> None:
@@ -154,7 +152,7 @@ def test_whole_packs_are_copied_verbatim(history: Path, tmp_path: Path) -> None:
     assert upload_pack.included_tags(request, view) == []
 
 
-def test_nothing_to_send_is_an_empty_pack(stored: StoredRepository) -> None:
+def test_empty_selection_gives_an_empty_pack(stored: StoredRepository) -> None:
     file = io.BytesIO()
     result = write_pack(file, Selection(stored.objects()), PackOptions(is_thin=True))
     assert (result.objects, result.pack_bytes) == (0, len(file.getvalue()))
@@ -162,7 +160,7 @@ def test_nothing_to_send_is_an_empty_pack(stored: StoredRepository) -> None:
 
 
 @pytest.mark.parametrize("thin", [False, True])
-def test_what_is_stored_whole_is_sent_as_a_delta_of_what_the_client_has(
+def test_thin_pack_sends_an_undeltified_object_as_a_delta_of_the_clients_copy(
     stored: StoredRepository, tmp_path: Path, thin: bool
 ) -> None:
     """git stores the newest version whole and older ones as deltas of it."""

@@ -29,7 +29,7 @@ def encoded(packets: list[Packet]) -> bytes:
 
 
 @given(packets=PACKETS, rest=st.binary(max_size=20), cuts=st.lists(st.integers(0, 400)))
-def test_any_cutting_gives_the_same_packets(
+def test_any_chunking_of_the_stream_gives_the_same_packets(
     packets: list[Packet], rest: bytes, cuts: list[int]
 ) -> None:
     stream = encoded(packets) + rest
@@ -47,7 +47,7 @@ def test_any_cutting_gives_the_same_packets(
 
 
 @given(body=st.binary(max_size=64))
-def test_garbage_ends_in_one_kind_of_error(body: bytes) -> None:
+def test_garbage_raises_only_invalid_argument(body: bytes) -> None:
     try:
         packets = list(read_all(body))
     except InvalidArgument:
@@ -61,7 +61,7 @@ def test_bad_lengths_are_refused(body: bytes) -> None:
         list(read_all(body))
 
 
-def test_largest_packet() -> None:
+def test_largest_packet_round_trips_and_a_larger_one_is_refused() -> None:
     payload = bytes(LINE_BYTES_MAX)
     assert list(read_all(encode(payload))) == [payload]
     with pytest.raises(ValueError, match="65516"):

@@ -39,7 +39,7 @@ def test_visible_objects_are_exactly_the_closure_of_the_tips(stored, monkeypatch
     assert len(everything) > len(expected)
 
 
-def test_wants_behind_a_tip_pass(stored: StoredRepository) -> None:
+def test_wants_reachable_from_a_tip_are_allowed(stored: StoredRepository) -> None:
     reader = CommitReader(stored.objects())
     for revision in VISIBLE:
         check_wants(reader, ids(stored, revision), stored.view().tips())
@@ -74,7 +74,7 @@ def test_dropped_branch_is_refused(stored: StoredRepository) -> None:
             negotiate(reader, FetchRequest(2, (oid,)), stored.view().tips())
 
 
-def test_worker_keeps_what_it_found_visible(stored: StoredRepository) -> None:
+def test_cached_reachability_still_refuses_hidden_wants(stored: StoredRepository) -> None:
     """The next lazy fetch is answered from it; a refusal in between changes nothing."""
     for revision in (*VISIBLE, HIDDEN[0], *VISIBLE):
         request = FetchRequest(2, tuple(ids(stored, revision)), done=True)

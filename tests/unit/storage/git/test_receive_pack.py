@@ -45,7 +45,9 @@ def url(empty: StoredRepository) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("version", [0, 1, 2])
-def test_real_pushes(empty: StoredRepository, url: str, version: int, tmp_path: Path) -> None:
+def test_pushes_from_real_git_are_parsed_and_applied(
+    empty: StoredRepository, url: str, version: int, tmp_path: Path
+) -> None:
     work = WorkTree(tmp_path / "work")
     push = ("-c", f"protocol.version={version}", "push")
     first = work.commit("first", {"a.txt": "a\n" * 1000})
@@ -69,7 +71,7 @@ def test_real_pushes(empty: StoredRepository, url: str, version: int, tmp_path: 
     assert git("ls-remote", url).stdout.split() == [second, "HEAD", second, "refs/heads/main"]
 
 
-def test_refused_and_unknown_refs_are_told_apart(url: str, tmp_path: Path) -> None:
+def test_git_shows_a_ref_with_unknown_outcome_as_a_remote_failure(url: str, tmp_path: Path) -> None:
     work = WorkTree(tmp_path / "work")
     work.commit("first")
     refused = work.git("push", "--porcelain", url, "main", "main:refs/heads/unknown", check=False)
@@ -165,7 +167,7 @@ def test_truncated_commands_are_refused() -> None:
         parser.close()
 
 
-def test_limits_are_named() -> None:
+def test_exceeded_limit_is_named_in_the_error() -> None:
     many = body(*(command(ZERO, OID, b"refs/heads/%d" % n) for n in range(4)))
     with pytest.raises(LimitExceeded) as caught:
         ReceivePackParser(refs_per_push_max=3).feed(many)
@@ -198,14 +200,14 @@ DECIDED_LINES = [b"ok refs/heads/a\n", b"ng refs/heads/b stale info: expected 1,
 FRAMED = PushCapabilities(report_status_v2=True, side_band_64k=True)
 
 
-def test_a_refused_ref_is_no_error_of_the_whole_push() -> None:
+def test_refused_ref_does_not_fail_the_whole_push() -> None:
     report = PushReport("ok", DECIDED)
     bare = report_status(report, PushCapabilities(report_status=True))
     assert list(read_all(bare)) == [b"unpack ok\n", *DECIDED_LINES, Marker.FLUSH]
     assert list(read_all(report_status(report, FRAMED))) == [b"\x01" + bare, Marker.FLUSH]
 
 
-def test_an_unknown_ref_has_no_line_and_is_an_error_of_the_whole_push() -> None:
+def test_ref_with_unknown_outcome_has_no_status_line_and_fails_the_push() -> None:
     report = PushReport("no\nleader", [*DECIDED, (b"refs/heads/c", Unknown())])
     error = b"no leader\n - refs/heads/c may have been applied, and it is safe to repeat the push\n"
     bare = report_status(report, PushCapabilities(report_status=True))
@@ -214,14 +216,14 @@ def test_an_unknown_ref_has_no_line_and_is_an_error_of_the_whole_push() -> None:
     assert list(read_all(framed)) == [b"\x01" + bare, b"\x03" + error, Marker.FLUSH]
 
 
-def test_many_unknown_refs_with_long_names_keep_the_advice() -> None:
+def test_truncated_list_of_unknown_outcomes_keeps_the_retry_advice() -> None:
     unknown = [(b"refs/heads/%01000d" % number, Unknown()) for number in range(5000)]
     error, _flush = read_all(report_status(PushReport("ok", unknown), PushCapabilities(True)))
     assert error.endswith(b"4990 more may have been applied, and it is safe to repeat the push\n")
 
 
 @pytest.mark.parametrize("unpack", [b"ok", b"no leader"])
-def test_a_parsed_ref_without_a_line_is_unknown(unpack: bytes) -> None:
+def test_ref_without_a_status_line_is_parsed_as_unknown_outcome(unpack: bytes) -> None:
     names = [b"refs/heads/a", b"refs/heads/b", b"refs/heads/c"]
     report = parse_report([b"unpack %s\n" % unpack, *DECIDED_LINES], names)
     statuses = [Ok(), Ng("stale info: expected 1, is 2"), Unknown()]
@@ -234,7 +236,7 @@ def test_success_is_silent_for_a_client_that_wants_no_report() -> None:
     assert report_status(report, PushCapabilities(side_band_64k=True)) == FLUSH
 
 
-def test_progress_and_errors_fit_the_client() -> None:
+def test_progress_and_errors_follow_the_clients_capabilities() -> None:
     loud = PushCapabilities(side_band_64k=True)
     assert push_progress("x\n", loud) == b"0007\x02x\n"
     assert push_progress("x\n", PushCapabilities(side_band_64k=True, quiet=True)) == b""
@@ -243,7 +245,7 @@ def test_progress_and_errors_fit_the_client() -> None:
     assert push_error("no", PushCapabilities()).startswith(b"000aERR no")
 
 
-def test_sha256_commands() -> None:
+def test_sha256_push_is_parsed_only_if_the_client_names_the_format() -> None:
     parser = ReceivePackParser(ObjectFormat.SHA256)
     capabilities = b"report-status object-format=sha256"
     parser.feed(body(command(b"0" * 64, b"2" * 64, b"refs/heads/a", capabilities)))

@@ -51,7 +51,7 @@ def lines_of(rows: list[RefRow], peel: bool, prefixes: list[bytes]) -> list[byte
 
 
 @given(refs=REFS, steps=st.lists(CHANGES, max_size=3), prefixes=PREFIXES, data=st.data())
-def test_patched_tables_say_what_a_look_at_every_ref_says(
+def test_patched_table_matches_a_plain_list_of_refs(
     refs: dict[bytes, tuple[bytes, bytes | None]],
     steps: list[dict[bytes, tuple[bytes, bytes | None] | None]],
     prefixes: list[bytes],
@@ -102,7 +102,7 @@ def test_patched_tables_say_what_a_look_at_every_ref_says(
 
 
 @given(refs=REFS, data=st.data())
-def test_advertisements_are_those_of_git(
+def test_advertisements_match_git(
     refs: dict[bytes, tuple[bytes, bytes | None]], data: st.DataObject
 ) -> None:
     rows = rows_of(refs)
@@ -137,7 +137,7 @@ def test_a_push_leaves_the_blocks_that_it_did_not_touch_alone() -> None:
     assert new.digest != table.digest
 
 
-def test_only_what_is_found_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookup_parses_only_the_matching_refs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A push of 2000 new tags parsed 4000 whole blocks on the event loop, 256 refs each."""
     refs: list[RefRow] = [(b"refs/tags/v%05d" % n, b"%020d" % n, None) for n in range(5000)]
     table = RefTable.of(refs, ObjectFormat.SHA1)
@@ -179,7 +179,7 @@ def test_a_stored_table_is_read_back_and_a_damaged_one_is_not(tmp_path: Path) ->
     assert read_ref_table(path) is None
 
 
-def test_a_table_that_cannot_be_stored_is_no_failure(
+def test_failure_to_store_the_ref_table_is_only_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     write_ref_table(

@@ -27,7 +27,7 @@ def git_accepts(names: list[bytes]) -> list[bool]:
 @given(names=st.lists(NAMES, min_size=10, max_size=40))
 @example(names=[b"heads/main", b"heads/@", b"@", b"heads/a.lock/b", b"heads/a.", b"heads/.a", b"x"])
 @settings(max_examples=15, deadline=None)
-def test_same_verdict_as_git(names: list[bytes]) -> None:
+def test_ref_name_validation_matches_git(names: list[bytes]) -> None:
     full = [b"refs/" + name for name in names]
     expected = [
         # receive-pack checks what follows `refs/`, and one level is not enough there.

@@ -42,7 +42,7 @@ def peer_clone(stored: StoredRepository, target: Path, *options: str) -> Path:
 
 
 @pytest.mark.parametrize("version", [0, 1, 2], indirect=True)
-def test_clone_has_the_objects_of_git(
+def test_clone_has_the_same_objects_as_from_git(
     stored: StoredRepository, url: str, version: list[str], tmp_path: Path
 ) -> None:
     ours = tmp_path / "ours"
@@ -87,7 +87,7 @@ def test_hidden_and_dropped_objects_are_never_sent(
     ],
     ids=" ".join,
 )
-def test_partial_and_shallow_clones_have_the_objects_of_git(
+def test_partial_and_shallow_clones_have_the_same_objects_as_from_git(
     stored: StoredRepository, url: str, version: list[str], options: tuple[str, ...], tmp_path: Path
 ) -> None:
     ours = tmp_path / "ours"
@@ -121,7 +121,7 @@ def test_incremental_fetch_sends_what_is_new_only(
     assert len(objects_of(ours) - before) > 5
 
 
-def test_fetch_with_nothing_in_common(
+def test_fetch_without_common_history_succeeds(
     stored: StoredRepository, url: str, version: list[str], tmp_path: Path
 ) -> None:
     ours = tmp_path / "ours"
@@ -188,7 +188,7 @@ def test_fetch_into_a_shallow_clone_stays_shallow(
 
 
 @pytest.mark.parametrize("spec", ["blob:none", "tree:0"])
-def test_partial_clone_fetches_what_it_misses(
+def test_partial_clone_lazily_fetches_missing_objects(
     stored: StoredRepository, url: str, version: list[str], spec: str, tmp_path: Path
 ) -> None:
     """Lazy fetches by id: the checkout, an old file and its history."""
@@ -216,7 +216,7 @@ def test_sparse_filter_is_refused_clearly(
     assert "filter 'sparse:oid' is not supported" in refused.stderr
 
 
-def test_fetch_by_reachable_commit_id(
+def test_fetch_by_reachable_commit_id_succeeds(
     stored: StoredRepository, url: str, version: list[str], tmp_path: Path
 ) -> None:
     git("init", "--quiet", str(tmp_path / "ours"))
@@ -250,7 +250,7 @@ def test_ls_remote_shows_head_symref_and_peeled_tags(
     assert ours[0] == "ref: refs/heads/main\tHEAD"
 
 
-def test_sha256_repository(tmp_path: Path) -> None:
+def test_sha256_repository_is_cloned_completely(tmp_path: Path) -> None:
     source = tmp_path / "source"
     git("init", "--quiet", "--object-format=sha256", "--initial-branch=main", str(source))
     (source / "a.txt").write_text("a\n")
@@ -268,7 +268,7 @@ def test_sha256_repository(tmp_path: Path) -> None:
             assert objects_of(ours) == objects_of(bare)
 
 
-def test_empty_repository_and_unborn_head(tmp_path: Path) -> None:
+def test_empty_repository_is_cloned_with_its_unborn_head(tmp_path: Path) -> None:
     source = tmp_path / "source"
     git("init", "--quiet", "--bare", "--initial-branch=trunk", str(source))
     with serve(StoredRepository(source, tmp_path / "data")) as url:

@@ -176,7 +176,9 @@ FILTERS = st.one_of(
 
 @given(changes=histories(), data=st.data())
 @HISTORY
-def test_depths_and_filters_give_what_git_gives(changes: list[Change], data: st.DataObject) -> None:
+def test_depths_and_filters_give_the_same_objects_as_git(
+    changes: list[Change], data: st.DataObject
+) -> None:
     number = st.integers(0, len(changes) - 1)
     tagged = data.draw(st.lists(number, unique=True, max_size=2), label="tagged")
     with stored(changes, tagged) as (repository, commits):
@@ -234,7 +236,7 @@ def line_of_commits(count: int) -> list[Change]:
     return [Change((n - 1,) if n else (), 1_700_000_000 + n, (("a", n),)) for n in range(count)]
 
 
-def test_a_part_of_a_pack_gets_new_deltas_and_no_object_is_sent_twice(monkeypatch) -> None:
+def test_partial_pack_reuse_gets_new_deltas_and_sends_no_object_twice(monkeypatch) -> None:
     with stored(line_of_commits(5), []) as (repository, commits):
         source = repository.source
         git("repack", "-adfq", "--window=0", cwd=source)
@@ -262,7 +264,7 @@ def test_a_part_of_a_pack_gets_new_deltas_and_no_object_is_sent_twice(monkeypatc
         git("rev-list", "--objects", revert, cwd=client)
 
 
-def test_a_base_that_lies_behind_its_delta_is_sent_before_it() -> None:
+def test_base_stored_after_its_delta_is_sent_before_it() -> None:
     """As in a thin pack that was completed."""
     with stored(line_of_commits(3), []) as (repository, commits):
         source, folder = repository.source, repository.source / "objects/pack"

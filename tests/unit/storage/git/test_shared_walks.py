@@ -43,7 +43,7 @@ class History:
         return {oid for oid, is_reached in verdicts.items() if is_reached}
 
 
-def test_a_second_reader_is_refused_without_reading_the_trees_again(tmp_path):
+def test_second_reachability_check_does_not_reread_the_trees(tmp_path):
     history, line = History(tmp_path), []
     for number in range(100):
         line.append(history.commit(b"%d" % number, line[-1:]))
@@ -60,7 +60,7 @@ def test_a_second_reader_is_refused_without_reading_the_trees_again(tmp_path):
 
 @pytest.mark.parametrize("walk_s", [0.0, 60.0])
 @pytest.mark.parametrize("seed", range(10))
-def test_each_reader_gets_what_refs_reached_in_its_time(tmp_path, seed, walk_s):
+def test_reader_gets_only_objects_reachable_since_its_access_began(tmp_path, seed, walk_s):
     chance, history = random.Random(seed), History(tmp_path)
     for _ in range(30):
         parents = chance.sample(

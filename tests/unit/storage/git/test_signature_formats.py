@@ -122,21 +122,21 @@ def history():
             subprocess.run(["gpgconf", "--homedir", home, "--kill", "gpg-agent"], check=True)
 
 
-def test_no_signature_counts_that_gpg_refuses(history):
+def test_signature_refused_by_gpg_is_refused(history):
     stories = [(name, "extended") for name in EVENTS]
     stories += [("expired", "renamed"), ("may not sign", "renamed early")]
     assert [wrong for events in stories for wrong in history.compare(events)] == []
 
 
 @pytest.mark.slow
-def test_no_signature_counts_that_gpg_refuses_after_longer_histories(history):
+def test_signature_refused_by_gpg_is_refused_after_many_key_changes(history):
     draw = random.Random(1)
     stories = [*itertools.combinations(EVENTS, 1), *itertools.combinations(EVENTS, 2)]
     stories += [tuple(draw.sample(list(EVENTS), draw.randint(3, 5))) for _ in range(100)]
     assert [wrong for events in stories for wrong in history.compare(events)] == []
 
 
-def test_a_binding_that_the_key_did_not_sign_extends_nothing(history):
+def test_forged_subkey_binding_does_not_extend_the_expiry(history):
     *_, binding = PacketPile.from_bytes(history.exports["subkey extended"])
     forged = history.exports["subkey expired"] + bytes(binding)[:-8] + bytes(8)
     signature = history.signatures[history.ids[1], 200]
@@ -167,7 +167,7 @@ def test_a_deleted_user_id_does_not_keep_an_extended_key_expired(history):
 
 
 @pytest.mark.parametrize("suite", ["Cv25519", "Cv448", "P384"])
-def test_keys_that_sequoia_generates_sign(suite):
+def test_sequoia_generated_keys_sign_and_verify(suite):
     key = pysequoia.Tsk.generate("ada", cipher_suite=getattr(pysequoia.CipherSuite, suite))
     signature = signature_formats.sign(str(key).encode(), b"x")
     assert signature_formats.verify_signature(b"x", signature, [bytes(key.extract_certificate())])

@@ -23,7 +23,7 @@ def packed(
 
 
 @pytest.mark.parametrize("thin", [False, True])
-def test_a_client_that_has_the_parent_gets_what_it_lacks(
+def test_client_with_the_parent_commit_gets_the_missing_objects(
     history: Path, tmp_path: Path, thin: bool
 ) -> None:
     objects = StoredRepository(history, tmp_path / "data").objects()
@@ -42,7 +42,7 @@ def test_a_client_that_has_the_parent_gets_what_it_lacks(
         git("rev-list", "--objects", commit, cwd=client)
 
 
-def test_what_is_not_small_or_not_open_is_left_to_a_worker(history: Path, tmp_path: Path) -> None:
+def test_large_fetch_or_unopened_pack_is_left_to_a_worker(history: Path, tmp_path: Path) -> None:
     objects = StoredRepository(history, tmp_path / "data").objects()
     newest, before, *_, oldest = git(
         "rev-list", "--first-parent", "HEAD", cwd=history

@@ -62,7 +62,7 @@ def test_trees_are_compared_as_the_sets_of_their_entries(versions, data) -> None
             assert replaced.get(name, []) == before
 
 
-def test_what_is_between_entries_does_not_mislead() -> None:
+def test_entry_with_an_empty_name_does_not_affect_tree_comparison() -> None:
     # fsck can be told to let in an empty name, which is no entry here.
     odd = tree(("100644", b"", OIDS[0]), ("100644", b"a", OIDS[0]), ("100644", b"b", OIDS[0]))
     plain = tree(("100644", b"a", OIDS[1]), ("100644", b"b", OIDS[0]))
@@ -75,14 +75,14 @@ def test_what_is_between_entries_does_not_mislead() -> None:
         assert trees.compared(b"plain", [b"none", b"odd"])[0] == {new}
 
 
-def test_a_file_is_no_next_version_of_a_symbolic_link() -> None:
+def test_symlink_is_not_treated_as_the_previous_version_of_a_file() -> None:
     link, file = tree(("120000", b"a", OIDS[0])), tree(("100644", b"a", OIDS[1]))
     _, replaced = TreeEntries(Stored({b"link": link, b"file": file})).compared(b"file", [b"link"])
     assert replaced == {b"a": [(0, OIDS[0])]}
 
 
 @given(folders, st.sampled_from(NAMES))
-def test_an_entry_found_by_its_name_is_that_entry(chosen, name) -> None:
+def test_lookup_by_name_returns_the_right_mode_and_id(chosen, name) -> None:
     # Only the id of a gitlink can be chosen at will.
     able = {n: (m, oid if m == "160000" else OIDS[0]) for n, (m, oid) in chosen.items()}
     found = named_entry(in_order(able), name, 20)
@@ -98,10 +98,10 @@ def test_an_entry_is_found_among_others() -> None:
 
 
 @pytest.mark.parametrize("name", [b"100644 b", b"x100644 b", b"x" * 30 + b"40000 b"])
-def test_the_end_of_a_longer_name_is_no_entry(name) -> None:
+def test_suffix_of_a_longer_name_does_not_match(name) -> None:
     for before in ({}, {b"0": ("100644", bytes(20))}):
         assert named_entry(in_order({**before, name: Z}), b"b", 20) is None
 
 
-def test_a_mode_with_a_leading_zero_is_not_given_without_it() -> None:
+def test_entry_with_a_zero_padded_mode_is_not_matched() -> None:
     assert named_entry(tree(("040000", b"lib", OIDS[0])), b"lib", 20) is None

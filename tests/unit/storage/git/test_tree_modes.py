@@ -15,12 +15,12 @@ from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
         (("160000", "160755", "0", "644", "20000"), COMMIT),
     ],
 )
-def test_the_type_bits_decide(modes: tuple[str, ...], kind: int) -> None:
+def test_object_type_follows_from_the_modes_type_bits(modes: tuple[str, ...], kind: int) -> None:
     for _ in range(2):  # once found out, then remembered
         assert {KIND_OF[mode.encode()] for mode in modes} == {kind}
 
 
-def test_a_mode_means_what_git_lists(tmp_path) -> None:
+def test_modes_are_interpreted_as_git_lists_them(tmp_path) -> None:
     modes = ["040000", "40755", "100664", "100700", "100611", "0100644", "120777", "160755", "644"]
     content = tree(*((mode, mode.encode(), b"\1" * 20) for mode in modes))
     git_bytes("init", "--quiet", "--object-format=sha1", cwd=tmp_path)

@@ -83,7 +83,9 @@ def reached(folder: Path, *revisions: str) -> set[str]:
     return set(listed.stdout.split())
 
 
-def test_a_pack_that_is_the_answer_is_named_not_copied(source: Path, tmp_path: Path) -> None:
+def test_clone_of_a_single_pack_references_the_stored_file_without_copying(
+    source: Path, tmp_path: Path
+) -> None:
     repository = StoredRepository(source, tmp_path / "data")
     answer = clone(repository)
     [stored] = (source / "objects/pack").glob("*.pack")
@@ -94,7 +96,7 @@ def test_a_pack_that_is_the_answer_is_named_not_copied(source: Path, tmp_path: P
     assert not answer["out_exists"]
 
 
-def test_what_came_later_follows_the_whole_pack(source: Path, tmp_path: Path) -> None:
+def test_newer_objects_are_appended_to_the_reused_pack(source: Path, tmp_path: Path) -> None:
     add(source, "later", range(40, 45))
     git("tag", "-m", "t", "v1", "main", cwd=source)
     git("repack", "-dq", cwd=source)
@@ -110,7 +112,7 @@ def test_what_came_later_follows_the_whole_pack(source: Path, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("spec", ["blob:none", "tree:0"])
-def test_a_clone_without_files_or_folders_is_all_the_rest_of_the_pack(
+def test_blobless_and_treeless_clones_reuse_part_of_the_stored_pack(
     source: Path, tmp_path: Path, spec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     add(source, "later", range(40, 45))
@@ -128,7 +130,7 @@ def test_a_clone_without_files_or_folders_is_all_the_rest_of_the_pack(
 
 
 @pytest.mark.parametrize("hashed_bytes_max", [0, 1 << 20])
-def test_packs_that_are_named_one_after_the_other_are_hashed_here_or_where_they_are_sent(
+def test_concatenated_packs_are_hashed_up_front_only_below_a_size_limit(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hashed_bytes_max: int
 ) -> None:
     set_thresholds(monkeypatch, whole_objects_min=1 << 20, hashed_bytes_max=hashed_bytes_max)
@@ -141,7 +143,7 @@ def test_packs_that_are_named_one_after_the_other_are_hashed_here_or_where_they_
     assert answer["oids"] == reached(source, "--all")
 
 
-def test_a_large_pack_behind_a_small_one_of_more_objects(
+def test_clone_is_complete_if_a_large_pack_follows_one_with_more_objects(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A push of a few small files and one of a large file: every clone was broken off."""
@@ -168,7 +170,7 @@ def test_a_pack_with_a_hidden_or_deleted_branch_is_not_sent_whole(
     assert not clone(shown)["oids"] & secret
 
 
-def test_a_client_that_wants_a_little_is_not_sent_everything(source: Path, tmp_path: Path) -> None:
+def test_fetch_of_an_old_commit_does_not_get_the_whole_pack(source: Path, tmp_path: Path) -> None:
     git("branch", "old", "main~25", cwd=source)
     repository = StoredRepository(source, tmp_path / "data")
     old, main = (git("rev-parse", name, cwd=source).stdout.strip() for name in ("old", "main"))
@@ -177,7 +179,9 @@ def test_a_client_that_wants_a_little_is_not_sent_everything(source: Path, tmp_p
     assert clone(repository, wants=[bytes.fromhex(near)])["oids"] == reached(source, main)
 
 
-def test_other_capabilities_are_no_reason_to_send_too_much(source: Path, tmp_path: Path) -> None:
+def test_shallow_and_incremental_fetches_do_not_get_the_whole_pack(
+    source: Path, tmp_path: Path
+) -> None:
     repository = StoredRepository(source, tmp_path / "data")
     assert clone(repository, ofs_delta=False)["oids"] == reached(source, "--all")
     # Two commits, two trees, and the files of the larger one.
@@ -187,7 +191,9 @@ def test_other_capabilities_are_no_reason_to_send_too_much(source: Path, tmp_pat
     assert len(clone(repository, wants=[main], haves=(had,), thin_pack=False)["oids"]) == 3
 
 
-def test_roots_are_kept_and_a_damaged_file_is_made_again(source: Path, tmp_path: Path) -> None:
+def test_pack_roots_are_stored_and_a_damaged_roots_file_is_rebuilt(
+    source: Path, tmp_path: Path
+) -> None:
     git("tag", "-m", "t", "v1", "main", cwd=source)
     git("repack", "-adq", cwd=source)
     repository = StoredRepository(source, tmp_path / "data")
@@ -206,7 +212,9 @@ def test_roots_are_kept_and_a_damaged_file_is_made_again(source: Path, tmp_path:
         assert path.read_bytes() == content
 
 
-def test_a_pack_that_refers_to_another_is_not_closed(source: Path, tmp_path: Path) -> None:
+def test_pack_that_refers_to_another_pack_is_not_reusable_whole(
+    source: Path, tmp_path: Path
+) -> None:
     add(source, "later", range(40, 45))
     repository = StoredRepository(source, tmp_path / "data")
     objects = repository.objects()

@@ -21,7 +21,7 @@ def nothing() -> None:
     """No budget."""
 
 
-def test_a_question_that_was_given_up_goes_on_where_it_stopped() -> None:
+def test_interrupted_search_resumes_where_it_stopped() -> None:
     ancestors, steps = Ancestors(LINE[-1:], COMMITS.__getitem__), 0
 
     def spend() -> None:
@@ -41,7 +41,7 @@ def test_a_question_that_was_given_up_goes_on_where_it_stopped() -> None:
     assert steps == 49 + given_up
 
 
-def test_what_was_found_is_not_looked_for_again() -> None:
+def test_visited_ancestors_are_not_searched_again() -> None:
     ancestors = Ancestors(LINE[-1:], COMMITS.__getitem__)
     assert ancestors.find(LINE[10], COMMITS.__getitem__, nothing)
     nowhere: dict[bytes, Commit] = {}
@@ -49,7 +49,7 @@ def test_what_was_found_is_not_looked_for_again() -> None:
         assert ancestors.find(oid, nowhere.__getitem__, lambda: pytest.fail("a step"))
 
 
-def test_another_thread_is_not_waited_for() -> None:
+def test_concurrent_search_returns_no_answer_instead_of_waiting() -> None:
     ancestors = Ancestors(LINE[-1:], COMMITS.__getitem__)
     answers = []
 

@@ -121,7 +121,7 @@ SEEDS = [*range(6), *(pytest.param(seed, marks=pytest.mark.slow) for seed in ran
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_attributes_do_what_they_do_in_git(tmp_path, seed):
+def test_random_gitattributes_behave_as_in_git(tmp_path, seed):
     project, files = Project(tmp_path), random_files(random.Random(seed))
     project.commit(files)
     ours, gits = project.archives()
@@ -145,7 +145,7 @@ def test_random_attributes_do_what_they_do_in_git(tmp_path, seed):
         assert history.objects.object_format.object_id(b"blob", stored).hex().encode() == oid, name
 
 
-def test_encodings_are_those_of_git(tmp_path):
+def test_working_tree_encodings_match_git(tmp_path):
     names = "UTF-16 utf16 UTF-16LE UTF-16BE UTF-16LE-BOM UTF-16BE-BOM UTF-32 UTF-32BE UCS-2LE "
     names += "ISO-8859-1 latin1 CP1252 windows-1251 windows-874 SHIFT-JIS UTF-8 zlib unknown"
     rules = [f"*.{name} eol=crlf working-tree-encoding={name}\n" for name in names.split()]
@@ -240,7 +240,7 @@ def test_describe_names_the_tag_that_git_names(tmp_path, options):
 
 
 @pytest.mark.parametrize("hours", [-50, 5, 60, 500, 5000, 20_000, 90_000])
-def test_relative_dates_are_those_of_git(tmp_path, monkeypatch, hours):
+def test_relative_dates_match_git(tmp_path, monkeypatch, hours):
     now = 1_700_000_000
     project = Project(tmp_path)
     files = {".gitattributes": b"f export-subst\n", "f": b"$Format:%ar|%ch$"}
@@ -251,7 +251,7 @@ def test_relative_dates_are_those_of_git(tmp_path, monkeypatch, hours):
     assert dict(project.archives()[0])["f"].decode() == gits
 
 
-def test_expansions_count_against_the_limit(tmp_path):
+def test_export_subst_expansions_count_against_the_archive_size_limit(tmp_path):
     project = Project(tmp_path)
     project.commit({".gitattributes": b"f export-subst\n", "f": b"$Format:%<(9999)%h$" * 100})
     with pytest.raises(LimitExceeded):

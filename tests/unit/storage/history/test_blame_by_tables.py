@@ -87,7 +87,7 @@ class Budget:
 
 
 @pytest.mark.parametrize("versions", [1, 2])
-def test_a_blame_goes_on_where_another_process_gave_up(tmp_path: Path, versions: int) -> None:
+def test_interrupted_blame_resumes_in_another_process(tmp_path: Path, versions: int) -> None:
     stored = StoredHistory(tmp_path / "r", 11, 120)
     tip = stored.oid("b0")
     most = 0
@@ -107,7 +107,7 @@ def test_a_blame_goes_on_where_another_process_gave_up(tmp_path: Path, versions:
     assert most > 2
 
 
-def test_ignored_commits_pass_lines_to_ancestors_also_in_parts(tmp_path: Path) -> None:
+def test_ignored_commits_pass_lines_to_ancestors_even_in_a_resumed_blame(tmp_path: Path) -> None:
     stored = StoredHistory(tmp_path / "r", 11, 120)
     tip, moved = stored.oid("b0"), 0
     ignored = {bytes.fromhex(commit) for commit in stored.commits[1::2]}
@@ -128,7 +128,7 @@ def test_ignored_commits_pass_lines_to_ancestors_also_in_parts(tmp_path: Path) -
     assert moved
 
 
-def test_a_blame_that_gives_up_within_a_version_keeps_its_work(tmp_path: Path) -> None:
+def test_blame_interrupted_inside_a_file_version_resumes_correctly(tmp_path: Path) -> None:
     stored = StoredHistory(tmp_path / "r", 11, 120)
     tip, interruptions = stored.oid("b0"), 0
     for path, count in files_of(stored, "b0"):
@@ -146,7 +146,7 @@ def test_a_blame_that_gives_up_within_a_version_keeps_its_work(tmp_path: Path) -
     assert interruptions > 10
 
 
-def test_commits_after_the_table_are_passed_by_their_trees(tmp_path: Path) -> None:
+def test_blame_of_commits_newer_than_the_precomputed_table_matches_git(tmp_path: Path) -> None:
     with mock.patch.object(pack_changes, "CHANGES_OBJECTS_MIN", 0):
         stored = with_table(tmp_path / "r", 3, 80, "sha1")
         old_tip = stored.oid("b0")

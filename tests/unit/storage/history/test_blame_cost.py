@@ -12,7 +12,7 @@ from quorepo.storage.objectformat import ObjectFormat
 OTHERS = 300
 
 
-def test_commits_that_leave_the_file_alone_are_passed_by(tmp_path: Path) -> None:
+def test_blame_skips_commits_that_do_not_change_the_file(tmp_path: Path) -> None:
     git_dir = tmp_path / "git"
     git_bytes("init", "--bare", "--quiet", "--initial-branch=main", str(git_dir), cwd=tmp_path)
     lines = []

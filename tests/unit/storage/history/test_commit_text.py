@@ -16,7 +16,7 @@ from quorepo.storage.history.text.commit_text import CommitText, commit_text, pe
     ],
 )
 @pytest.mark.parametrize("hash_bytes", [20, 32])
-def test_only_a_commits_own_first_headers_count(headers, expected, hash_bytes):
+def test_repeated_or_foreign_commit_headers_are_ignored(headers, expected, hash_bytes):
     own, other = (b"gpgsig", b"gpgsig-sha256")[:: 1 if hash_bytes == 20 else -1]
     tree, parent, message = b"11" * hash_bytes, b"22" * hash_bytes, b"m\n\nauthor M\nparent P"
     content = b"tree %b\nparent %b\nparent %b\n" % (tree, parent, parent)

@@ -61,7 +61,7 @@ def patch_of(history: History, changes: list[Change], context: int) -> bytes:
 
 @FEW
 @given(seed=st.integers(0, 10_000), object_format=st.sampled_from(["sha1", "sha1", "sha256"]))
-def test_random_commits_differ_as_git_says(seed: int, object_format: str) -> None:
+def test_diffs_of_random_commits_match_git(seed: int, object_format: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         stored = StoredHistory(Path(folder) / "r", seed, 40, object_format)
         chance = random.Random(seed)
@@ -159,7 +159,7 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> StoredHistory:
     return StoredHistory(tmp_path_factory.mktemp("diffs") / "r", 11, 60)
 
 
-def test_a_part_of_a_file_is_blamed_as_in_the_whole(stored: StoredHistory) -> None:
+def test_blame_of_a_line_range_matches_the_full_blame(stored: StoredHistory) -> None:
     history = stored.history
     names = stored.git("ls-tree", "-r", "--name-only", "b0").decode().split("\n")
     path = next(name for name in names if "file" in name).encode()
@@ -171,7 +171,7 @@ def test_a_part_of_a_file_is_blamed_as_in_the_whole(stored: StoredHistory) -> No
     ]
 
 
-def test_what_is_too_large_is_left_out_of_a_patch_and_said_to_be(stored: StoredHistory) -> None:
+def test_oversized_file_is_omitted_from_the_patch_and_flagged(stored: StoredHistory) -> None:
     changes = changed_paths(stored.history, None, stored.tree("b0"))
     patches = [file_patch(stored.history, c, 3, 10, with_text=True) for c in changes]
     assert any(patch.is_left_out and patch.text is None for patch in patches)
@@ -186,7 +186,9 @@ def test_unusual_paths_are_quoted_as_git_quotes_them(path: bytes, shown: bytes) 
 
 
 @pytest.mark.parametrize("contents", [1, 10_000], ids=["equal files", "distinct files"])
-def test_a_large_moved_folder_is_paired_whole_and_cheaply(tmp_path: Path, contents: int) -> None:
+def test_all_renames_of_a_large_moved_folder_are_found_quickly(
+    tmp_path: Path, contents: int
+) -> None:
     history = StoredHistory(tmp_path / "r", 1, 3).history
     old, new = (
         [Side(b"%s/%05d" % (folder, n), 0o100644, b"%20d" % (n % contents)) for n in range(10_000)]
@@ -251,7 +253,7 @@ def test_long_and_repeated_lines_are_scored_as_by_git(tmp_path: Path) -> None:
     assert [f"R{renamed.similarity:03}\told\tnew"] == expected
 
 
-def test_no_file_is_read_for_more_rename_candidates_than_the_budget_allows(stored, monkeypatch):
+def test_too_many_rename_candidates_exceed_the_budget_before_any_read(stored, monkeypatch):
     history = History(stored.history.objects, budget=300)
     monkeypatch.setattr(history, "size", lambda _oid: 100)
     sides = [Side(b"%d" % number, 0o100644, b"%20d" % number) for number in range(40)]

@@ -38,7 +38,7 @@ def stored(folder, *packs):
 
 
 @pytest.mark.parametrize("closed_commits", [20, 100])
-def test_counts_are_the_differences_of_the_ancestors(tmp_path, monkeypatch, closed_commits):
+def test_ahead_and_behind_counts_match_the_ancestor_sets(tmp_path, monkeypatch, closed_commits):
     monkeypatch.setattr(ranked_walks, "_COMMITS_PER_TABLE_CHECK", 2)
     monkeypatch.setattr(diverging, "_RANKS_PER_STEP", 3)
     chance, graph, reached = random.Random(1), [], []

@@ -13,7 +13,7 @@ from quorepo.storage.history.log.log_walk import last_commit_for_path
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_each_entry_gets_the_commit_of_its_own_log(tmp_path, monkeypatch, seed):
+def test_each_entry_gets_the_last_commit_that_changed_it(tmp_path, monkeypatch, seed):
     stored = StoredHistory(tmp_path / "history", seed, 80)
     history, earlier, continued = stored.history, {}, 0
     # Each step takes a second, so a search makes only two steps.

@@ -58,7 +58,7 @@ def changed(chance: random.Random, lines: list[bytes], words: list[bytes]) -> li
     return result
 
 
-def test_random_changes_are_found_where_libgit2_finds_them_in_the_whole_texts(monkeypatch):
+def test_hunks_of_trimmed_texts_match_libgit2_on_the_whole_texts(monkeypatch):
     monkeypatch.setattr("quorepo.storage.history.diff.hunks._TRIMMED_BYTES_MIN", 0)
     chance = random.Random(1)
     shortened = 0
@@ -74,7 +74,7 @@ def test_random_changes_are_found_where_libgit2_finds_them_in_the_whole_texts(mo
     assert shortened > 500
 
 
-def test_common_ends_are_measured_in_bytes() -> None:
+def test_common_prefix_and_suffix_are_measured_in_bytes() -> None:
     chance = random.Random(2)
     for _ in range(300):
         text = chance.randbytes(chance.choice([0, 1, 50, 70_000]))

@@ -25,7 +25,7 @@ def test_pointers_of_new_commits_are_found_also_if_a_later_commit_removes_them(c
     assert {p.path for p in everything} == {b"old.bin", b"a/b/new.bin"}
 
 
-def test_each_tip_is_told_the_paths_of_its_own_commits(commits):
+def test_each_tip_reports_the_lfs_paths_of_its_own_commits(commits):
     old = {"old.bin": pointer(b"0")}
     base = commits.add(old)
     many = {f"{number:02}.bin": pointer(b"%d" % number) for number in range(1, 13)}
@@ -119,7 +119,7 @@ def test_a_merge_changes_a_file_unless_a_clean_merge_gives_the_same(commits):
     assert [one.count for one in commits.run(job)] == [1] * len(refused) + [0] * len(clean)
 
 
-def test_a_forced_update_discards_what_only_the_old_value_changed(commits):
+def test_forced_update_reports_files_whose_changes_it_discards(commits):
     base = commits.add({"a": b"1"})
     main, gone = commits.add({"a": b"2"}, base), commits.add({}, base)
     free = commits.add({"a": b"1", "text": b""}, base)

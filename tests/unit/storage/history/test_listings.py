@@ -53,7 +53,7 @@ def pages_of(stored, caches, size, **options):
 
 
 @pytest.mark.parametrize("flags", [(), ("-r",), ("-r", "-t")])
-def test_a_listing_continues_after_any_path_as_git_lists(stored, flags):
+def test_listing_resumed_after_any_path_matches_git(stored, flags):
     history, root = stored.history, stored.tree(stored.commits[0])
     options = {"recursive": "-r" in flags, "with_folders": "-t" in flags}
     shown = "--format=%(objectmode) %(objectname) %(path)"
@@ -130,7 +130,7 @@ def test_all_pages_of_changes_cost_one_comparison(stored, comparisons, size):
     assert [change.path.decode() for change in changes] == expected
 
 
-def test_pages_of_changes_are_not_served_for_other_options(stored, monkeypatch):
+def test_cached_diff_pages_are_not_reused_for_other_options(stored, monkeypatch):
     monkeypatch.setattr(queries, "_READ_AHEAD", 5)
     caches = Caches()
     for options in ({}, {"renames": False}, {"files_max": 7}, {}):
@@ -138,7 +138,7 @@ def test_pages_of_changes_are_not_served_for_other_options(stored, monkeypatch):
         assert pages_of(stored, caches, 2, **options) == whole
 
 
-def test_kept_pages_count_as_cached_memory(stored):
+def test_cached_diff_pages_count_toward_cache_memory(stored):
     caches = Caches()
     comparison_of(stored).changes(History(stored.store.packs, caches))
     before = caches.estimated_bytes()
@@ -146,9 +146,7 @@ def test_kept_pages_count_as_cached_memory(stored):
     assert caches.estimated_bytes() - before > 350 * len(changes)
 
 
-def test_a_diff_beyond_the_budget_computes_no_patch_and_takes_its_changes_along(
-    stored, comparisons
-):
+def test_diff_over_budget_writes_no_patch_and_resumes_without_comparing_again(stored, comparisons):
     caches = Caches()
     changes, _ = comparison_of(stored, renames=False).changes(History(stored.store.packs, caches))
     count = len(changes)

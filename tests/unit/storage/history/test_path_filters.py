@@ -54,7 +54,7 @@ def repository(tmp_path_factory):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_it_lists_what_git_lists_and_reads_few_trees(repository, path):
+def test_path_filtered_log_matches_git_and_reads_few_trees(repository, path):
     history = History(repository.objects())
     query = LogQuery(tuple(repository.view().tips()), paths=(path.encode(),))
     with mock.patch.object(history, "read", wraps=history.read) as read:
@@ -63,7 +63,7 @@ def test_it_lists_what_git_lists_and_reads_few_trees(repository, path):
     assert read.call_count < 20
 
 
-def test_commits_that_leave_the_path_alone_cost_no_budget_once_they_are_known(repository):
+def test_cached_commits_that_do_not_touch_the_path_cost_no_budget(repository):
     query = LogQuery(tuple(repository.view().tips()), paths=(b"a/f",))
     found = list(commits_of(History(repository.objects()), query))
     assert list(commits_of(History(repository.objects(), budget=40), query)) == found

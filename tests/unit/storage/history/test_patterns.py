@@ -103,14 +103,18 @@ def check_same(source: bytes, text: bytes, *, ignore_case: bool) -> None:
 
 
 @given(st.sampled_from(WRITTEN), TEXTS, st.booleans())
-def test_what_people_write_finds_the_same(source: bytes, text: bytes, ignore_case: bool) -> None:
+def test_common_regexes_match_as_in_python_re(
+    source: bytes, text: bytes, ignore_case: bool
+) -> None:
     check_same(source, text, ignore_case=ignore_case)
 
 
 @given(EXPRESSIONS, TEXTS, st.booleans())
 @example(rb"\s", b"\v", False)
 @example(b"\xe9", b"\xc9", True)
-def test_any_expression_finds_the_same(source: bytes, text: bytes, ignore_case: bool) -> None:
+def test_random_regexes_match_as_in_python_re(
+    source: bytes, text: bytes, ignore_case: bool
+) -> None:
     check_same(source, text, ignore_case=ignore_case)
 
 
@@ -126,7 +130,7 @@ WIDE_TEXTS = st.lists(st.sampled_from(PIECES + WIDE_ATOMS), max_size=8).map(b"".
 @example(rb"\bx", "éx x".encode(), False)
 @example(rb"a.b", b"\xe9 a\xffb", False)
 @example(b"i", "İ".encode(), True)
-def test_an_expression_matches_characters(source: bytes, text: bytes, ignore_case: bool) -> None:
+def test_regex_matches_unicode_characters(source: bytes, text: bytes, ignore_case: bool) -> None:
     try:
         known = re.compile(source.decode(), re.MULTILINE | (re.IGNORECASE if ignore_case else 0))
     except re.error:
@@ -141,29 +145,29 @@ def test_an_expression_matches_characters(source: bytes, text: bytes, ignore_cas
 
 
 @pytest.mark.parametrize("source", [rb"\xc3\xa9", rb"[\x80-\xff]{2}", rb"\303", b"\xa9|\xc3"])
-def test_an_expression_that_names_bytes_matches_bytes(source: bytes) -> None:
+def test_regex_with_byte_escapes_matches_bytes(source: bytes) -> None:
     pattern = compile_pattern(source, regular_expression=True, ignore_case=False)
     assert starts(pattern, "café".encode()) == [3, 3]
 
 
-def test_a_text_beyond_ascii_takes_no_exponential_time() -> None:
+def test_regex_on_non_ascii_text_avoids_exponential_backtracking() -> None:
     pattern = compile_pattern(rb"(\w+\w+)+!", regular_expression=True, ignore_case=True)
     assert pattern.search("ü".encode() * 200 + b"\xff") is None
 
 
-def test_who_runs_what() -> None:
+def test_common_regexes_run_on_re2_and_unsupported_ones_on_python_re() -> None:
     """Nearly all that people write is run in a time that the text bounds."""
     assert [source for source in WRITTEN if for_re2(source, ignore_case=False) is None] == []
     assert [one for one in OF_RE_ALONE if for_re2(one, ignore_case=False) is not None] == []
 
 
 @pytest.mark.parametrize("source", [b"", b"a\nb", b"(", b"[a", b"*a", rb"\Q", b"a{2}{3}"])
-def test_what_is_no_expression_for_python_is_refused(source: bytes) -> None:
+def test_invalid_regex_is_refused(source: bytes) -> None:
     with pytest.raises(InvalidArgument):
         compile_pattern(source, regular_expression=True, ignore_case=False)
 
 
-def test_plain_text_is_plain() -> None:
+def test_literal_pattern_ignores_regex_metacharacters() -> None:
     pattern = compile_pattern(b"a.b(", regular_expression=False, ignore_case=True)
     assert starts(pattern, b"axb( A.B(") == [5, 5]
 

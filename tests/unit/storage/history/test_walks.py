@@ -121,7 +121,7 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> StoredHistory:
     return StoredHistory(tmp_path_factory.mktemp("walks") / "r", 5, 80)
 
 
-def test_revisions_are_named_as_git_names_them(stored: StoredHistory) -> None:
+def test_revisions_resolve_as_in_git(stored: StoredHistory) -> None:
     refs = {b"refs/heads/b0": stored.oid("b0"), b"HEAD": stored.oid("b0")}
     tip = stored.oid("b0").hex()
     by_id = (tip, tip[:9], tip.upper())
@@ -131,7 +131,7 @@ def test_revisions_are_named_as_git_names_them(stored: StoredHistory) -> None:
         assert found == stored.oid(text.lower() if len(text) == 40 else text), text
 
 
-def test_no_branch_hides_the_object_whose_id_it_is_called(stored: StoredHistory) -> None:
+def test_full_object_id_wins_over_a_branch_of_the_same_name(stored: StoredHistory) -> None:
     tip, other = stored.oid("b0"), stored.oid("b0~3")
     refs = {b"refs/heads/" + tip.hex().encode(): other, b"refs/heads/" + b"0" * 40: other}
     assert resolve(stored.history, tip.hex().encode(), refs.get) == tip
@@ -158,7 +158,7 @@ def test_no_branch_hides_the_object_whose_id_it_is_called(stored: StoredHistory)
         ("abc", NotFound),
     ],
 )
-def test_what_names_nothing_is_refused(
+def test_unresolvable_revision_is_refused(
     stored: StoredHistory, text: str, error: type[Exception]
 ) -> None:
     refs = {b"HEAD": stored.oid("b0")}
@@ -191,7 +191,7 @@ def test_an_ambiguous_id_names_its_candidates(tmp_path: Path) -> None:
     assert resolve(stored.history, ids[1][:6], lambda name: None).hex() == ids[1].decode()
 
 
-def test_a_question_that_needs_more_than_its_budget_says_so(stored: StoredHistory) -> None:
+def test_query_over_its_budget_raises_too_much_work(stored: StoredHistory) -> None:
     history = History(stored.store.packs, budget=10)
     with pytest.raises(TooMuchWork):
         list(commits_of(history, LogQuery((stored.oid("b0"),))))

@@ -183,7 +183,7 @@ def awkward(request, tmp_path_factory):
         )
 
 
-def test_logs_and_counts_are_gits(awkward):
+def test_logs_and_counts_match_git(awkward):
     chance, history = random.Random(1), History(awkward.objects)
     for _ in range(100):
         tips = tuple(chance.choices(awkward.oids[60:], k=chance.choice([1, 1, 2, 5])))
@@ -210,7 +210,7 @@ def test_logs_and_counts_are_gits(awkward):
         assert Log(query, 7, 5).answer(history).items == expected[7:12]
 
 
-def test_counts_merge_bases_and_containing_tips_follow_from_gits_ancestors(awkward):
+def test_counts_merge_bases_and_containing_tips_match_git(awkward):
     chance, history = random.Random(2), History(awkward.objects)
     reached = {oid: set(awkward.git("rev-list", oid)) for oid in awkward.oids}
     for _ in range(100):
@@ -230,7 +230,7 @@ def test_counts_merge_bases_and_containing_tips_follow_from_gits_ancestors(awkwa
         assert containing(history, one, tips) == {tip for tip in tips if one in reached[tip]}
 
 
-def test_last_commits_of_entries_are_gits(awkward):
+def test_last_commits_of_entries_match_git(awkward):
     history, earlier = History(awkward.objects), None
     for tip in awkward.oids[59::15]:
         paths = awkward.source.lines("ls-tree", "-rt", "--name-only", tip.hex())
@@ -252,7 +252,7 @@ def blamed(repository, tip, path):
     return [part.commit.hex() for part in parts for _ in range(part.line_count)], expected
 
 
-def test_blames_are_gits(awkward):
+def test_blames_match_git(awkward):
     for tip in awkward.oids[89::20]:
         for path in awkward.source.lines("ls-tree", "-r", "--name-only", tip.hex()):
             found, expected = blamed(awkward, tip, path)
@@ -270,7 +270,7 @@ def test_blame_tells_apart_two_folders_that_become_equal(tmp_path, folders, othe
         assert found == expected
 
 
-def test_a_submodule_is_not_taken_for_the_file_with_its_id(tmp_path):
+def test_gitlink_is_not_confused_with_a_blob_of_the_same_id(tmp_path):
     blob = stored_histories.ObjectFormat.SHA1.object_id(b"blob", b"x")
     many = "".join(put(f"many/{number}", "x") for number in range(600))
     link = f"M 160000 {blob.hex()} sub\n"
@@ -306,7 +306,7 @@ def test_the_first_topological_page_costs_no_more_on_a_longer_history(long):
     assert short == longer < 70
 
 
-def test_a_count_does_not_visit_the_commits_of_a_closed_pack(long):
+def test_count_does_not_visit_the_commits_of_a_self_contained_pack(long):
     assert count_commits(History(long.objects, budget=60), LogQuery((long.oids[-1],))) == 3000
 
 
@@ -317,14 +317,14 @@ def test_far_merge_bases_ranges_and_containing_tips_take_few_steps(long):
     assert containing(History(long.objects, budget=60), old, [tip, long.oids[0]]) == {tip}
 
 
-def test_a_count_of_a_busy_file_that_exceeds_its_budget_gives_up_before_it_walks(long):
+def test_over_budget_count_for_an_often_changed_file_fails_before_walking(long):
     history = History(long.objects, budget=400)
     with mock.patch.object(history, "commit") as looked_up, pytest.raises(TooMuchWork):
         count_commits(history, LogQuery((long.oids[-1],), paths=(b"d/busy",)))
     assert not looked_up.called
 
 
-def test_a_folder_search_reuses_an_earlier_one_whose_tip_is_in_the_table(long):
+def test_folder_last_commit_search_reuses_an_earlier_result(long):
     marker = long.oids[0]  # no search would find this commit
     earlier = FolderProgress(long.oids[2500], [(b"7", marker)], [])
     traced = FolderCommits(long.oids[-1], b"d", [b"7"], 1000, earlier).answer(History(long.objects))
@@ -353,9 +353,7 @@ def test_last_commits_and_the_log_of_a_file_read_few_trees(long, is_folder):
 
 
 @pytest.mark.parametrize("topological", [False, True])
-def test_a_page_that_follows_renames_reads_nothing_that_the_earlier_ones_read(
-    tmp_path, topological
-):
+def test_follow_renames_page_rereads_nothing_from_earlier_pages(tmp_path, topological):
     commits = [commit(n, [n - 1] if n > 1 else [], put("d/old", f"{n}")) for n in range(1, 20)]
     commits.append(commit(20, [19], "R d/old d/new\n"))
     commits += [commit(n, [n - 1], put("d/new", f"{n}")) for n in range(21, 41)]
@@ -393,7 +391,7 @@ def tagged(history, folder, targets):
 
 
 @pytest.mark.parametrize("steps", [1, 10])
-def test_a_fork_reaches_exactly_what_git_lists(awkward, tmp_path, monkeypatch, steps):
+def test_objects_reachable_in_a_fork_match_git_rev_list(awkward, tmp_path, monkeypatch, steps):
     monkeypatch.setattr(fork_reach, "_STEPS_PER_MARKING", steps)
     chance = random.Random(steps)
     tags, tag_pack = tagged(awkward, tmp_path / "tags", chance.sample(awkward.oids, 5))
@@ -433,7 +431,7 @@ def test_a_fork_finds_old_commits_without_reading_the_newer_ones(tmp_path):
     assert walk.size() > len(walk.found)
 
 
-def test_a_forks_marks_count_only_in_their_own_pack(tmp_path, monkeypatch):
+def test_fork_reachability_marks_are_not_reused_for_another_pack(tmp_path, monkeypatch):
     monkeypatch.setattr(fork_reach, "_STEPS_PER_MARKING", 1)
     commits = [  # two histories with interleaved dates
         commit(n, [] if n in (1, 21) else [n - 1], put("f", f"{n}"), START + (n - 1) % 20)

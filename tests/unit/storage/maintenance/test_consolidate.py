@@ -83,7 +83,7 @@ def tips_of(source: Path) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_the_roots_of_a_merged_pack_are_those_that_a_look_at_its_trees_finds(
+def test_stored_roots_of_a_merged_pack_match_recomputed_ones(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consolidate, "ROOTS_OBJECTS_MIN", 1)
@@ -126,7 +126,9 @@ def test_merged_pack_holds_the_same_objects_and_git_accepts_it(
 
 @settings(max_examples=15, deadline=None)
 @given(seed=st.integers(0, 1000), steps=st.integers(1, 25), data=st.data())
-def test_any_part_of_the_packs_merges(seed: int, steps: int, data: st.DataObject) -> None:
+def test_any_subset_of_packs_merges_without_losing_objects(
+    seed: int, steps: int, data: st.DataObject
+) -> None:
     import tempfile
 
     with tempfile.TemporaryDirectory() as folder:
@@ -163,7 +165,7 @@ def test_compressed_bytes_are_copied_and_duplicates_dropped(tmp_path: Path) -> N
     assert result.pack_bytes < sum(pack.pack_bytes for pack in before.packs)
 
 
-def test_two_packs_with_deltas_of_each_other_make_no_circle(tmp_path: Path) -> None:
+def test_mutual_deltas_in_two_packs_create_no_cycle(tmp_path: Path) -> None:
     one, two = b"a" * 200 + b"one", b"a" * 200 + b"two"
     store = PackStore(tmp_path / "data")
     for first, second in ((one, two), (two, one)):
@@ -181,7 +183,7 @@ def test_two_packs_with_deltas_of_each_other_make_no_circle(tmp_path: Path) -> N
     store.fsck()
 
 
-def test_chains_do_not_grow_for_ever(tmp_path: Path) -> None:
+def test_delta_chain_depth_stays_bounded_across_merges(tmp_path: Path) -> None:
     """Every push sends the file as a thin delta of what the push before sent."""
     store = PackStore(tmp_path / "data")
     text = random.Random(1).randbytes(400)
@@ -214,7 +216,7 @@ def test_chains_do_not_grow_for_ever(tmp_path: Path) -> None:
     assert store.packs.get(object_id(BLOB, text))[1] == text
 
 
-def test_failure_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_failed_merge_leaves_no_temp_files(tmp_path: Path) -> None:
     store, _ = pushed_in_steps(tmp_path, 2, 5)
     path, _ = store.layout.pack_paths(store.repository_id, store.digests[1])
     damaged = bytearray(path.read_bytes())
@@ -229,7 +231,7 @@ def test_failure_leaves_nothing_behind(tmp_path: Path) -> None:
     assert not any(name.endswith(".tmp") for name in left)
 
 
-def test_killed_job_leaves_files_that_are_known(tmp_path: Path) -> None:
+def test_job_lists_the_temp_files_to_remove_if_it_is_killed(tmp_path: Path) -> None:
     upload = tmp_path / "upload-1.tmp"
     names = Consolidate(frozenset(), upload).abandoned_files()
     assert names == [upload, tmp_path / "upload-1.idx.tmp"]
@@ -242,14 +244,14 @@ def damaged_pack(store: PackStore, result: IngestResult) -> tuple[Path, Path]:
     return store.layout.quarantine_paths(result.digest)
 
 
-def test_replacement_that_lacks_an_object_is_refused(tmp_path: Path) -> None:
+def test_replacement_pack_that_lacks_an_object_is_refused(tmp_path: Path) -> None:
     store, _ = pushed_in_steps(tmp_path, 1, 6)
     result = merge(store, store.digests[:-1])
     with pytest.raises(CorruptPack, match="lacks object"):
         check(store, result, list(store.digests))
 
 
-def test_replacement_that_holds_more_is_refused(tmp_path: Path) -> None:
+def test_replacement_pack_with_extra_objects_is_refused(tmp_path: Path) -> None:
     store, _ = pushed_in_steps(tmp_path, 1, 6)
     result = merge(store)
     with pytest.raises(CorruptPack, match="that it does not replace"):
@@ -257,14 +259,14 @@ def test_replacement_that_holds_more_is_refused(tmp_path: Path) -> None:
     check(store, result, store.digests[:-1], complete=False)
 
 
-def test_replacement_that_is_not_here_is_told(tmp_path: Path) -> None:
+def test_missing_replacement_pack_raises_not_found(tmp_path: Path) -> None:
     store, _ = pushed_in_steps(tmp_path, 1, 3)
     gone = IngestResult(bytes(32), bytes(32), 1, 1, 1, 1, 1)
     with pytest.raises(NotFound):
         check(store, gone, list(store.digests))
 
 
-def test_replacement_that_another_repository_has_already_is_found_there(tmp_path: Path) -> None:
+def test_replacement_pack_is_found_in_another_repository(tmp_path: Path) -> None:
     """A fork's packs merge into the same bytes as those of its source."""
     store, _ = pushed_in_steps(tmp_path, 1, 3)
     result = merge(store)
@@ -275,7 +277,7 @@ def test_replacement_that_another_repository_has_already_is_found_there(tmp_path
 
 
 @pytest.mark.parametrize("move", ["promotion", "deletion", "undeletion", "merge"])
-def test_apply_may_move_the_new_pack_before_any_look_of_the_check(
+def test_check_succeeds_if_the_new_pack_is_moved_concurrently(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, move: str
 ) -> None:
     """Another repository has the same pack. `repo optimize` was refused after `repo undelete`."""
@@ -434,7 +436,7 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
 
 
 @pytest.mark.parametrize("is_closed", [True, False])
-def test_a_merge_seeks_no_object_pack_by_pack_and_reads_trees_only_for_a_closed_pack(
+def test_merge_avoids_per_pack_lookups_and_reads_trees_only_if_self_contained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_closed: bool
 ) -> None:
     monkeypatch.setattr(consolidate, "ROOTS_OBJECTS_MIN", 1)

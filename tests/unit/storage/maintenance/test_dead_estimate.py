@@ -54,7 +54,7 @@ def long_history(tmp_path_factory):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_estimate_finds_the_bytes_that_a_walk_finds(tmp_path, seed):
+def test_estimated_dead_bytes_match_a_full_walk(tmp_path, seed):
     store, source = pushed_in_steps(tmp_path, seed, 6)
     listed = git_bytes("rev-list", "--all", cwd=source).decode().split()
     commits, chance = list(map(bytes.fromhex, listed)), random.Random(seed)
@@ -67,7 +67,7 @@ def test_the_estimate_finds_the_bytes_that_a_walk_finds(tmp_path, seed):
 
 
 @pytest.mark.parametrize("tip", [999, 950])
-def test_with_tables_the_history_is_not_read(long_history, tip):
+def test_estimate_from_precomputed_tables_reads_few_objects(long_history, tip):
     store, commits = long_history
     with mock.patch.object(PackSet, "get_at", autospec=True, side_effect=PackSet.get_at) as reads:
         scan(store, [commits[tip]])
@@ -76,7 +76,7 @@ def test_with_tables_the_history_is_not_read(long_history, tip):
     assert (assert_equals_the_walk(store, [commits[tip]]).dead_bytes > 0) == (tip < 999)
 
 
-def test_young_packs_do_not_count(tmp_path):
+def test_recent_packs_do_not_count_as_dead(tmp_path):
     store = PackStore(tmp_path)
     first, _, _ = three_commits(store)
     estimate = assert_equals_the_walk(store, [first], old=frozenset(store.digests[:1]))
@@ -93,14 +93,14 @@ def test_an_estimate_that_reaches_the_threshold_leads_to_the_prune(tmp_path):
 
 
 @pytest.mark.parametrize("outcome", [Estimate(NEVER, False), DamagedPack("a table"), MemoryError()])
-def test_after_a_high_or_failed_estimate_only_the_walk_decides(tmp_path, monkeypatch, outcome):
+def test_high_or_failed_estimate_falls_back_to_the_full_walk(tmp_path, monkeypatch, outcome):
     store = PackStore(tmp_path)
     tips = three_commits(store)
     monkeypatch.setattr(maintenance_jobs, "estimate_dead", mock.Mock(side_effect=[outcome]))
     assert scan(store, tips, dead_bytes_min=1) == Pruned(0)
 
 
-def test_a_shared_pack_counts_only_if_nothing_in_it_lives(tmp_path):
+def test_shared_pack_counts_as_dead_only_if_all_its_objects_are(tmp_path):
     store = PackStore(tmp_path)
     first, _, _ = three_commits(store)
     switch(store, merge(store), list(store.digests))
@@ -111,7 +111,7 @@ def test_a_shared_pack_counts_only_if_nothing_in_it_lives(tmp_path):
     assert assert_equals_the_walk(store, [], shared=shared).dead_bytes > 0
 
 
-def test_an_lfs_file_counts_if_its_pointer_is_dead(tmp_path):
+def test_lfs_file_counts_as_dead_if_its_pointer_is_unreachable(tmp_path):
     store, writer = PackStore(tmp_path), PackWriter()
     for name in b"live", b"dead", b"young":
         writer.whole(BLOB, pointer(name))
@@ -128,7 +128,7 @@ def test_an_lfs_file_counts_if_its_pointer_is_dead(tmp_path):
 
 @pytest.mark.parametrize("created", [-1000, 0, 7, 1000])
 @pytest.mark.parametrize("step", [1, 2, 59, 60, 500])
-def test_walks_recur_however_seldom_a_scan_runs(created, step):
+def test_full_walks_recur_at_any_scan_frequency(created, step):
     """Each scan knows only when the one before it ran."""
     turns = range(0, 1500, step)
     walks = [turn for turn in turns[1:] if turn not in turns_without_walk(created, turn - step)]
@@ -139,5 +139,5 @@ def test_walks_recur_however_seldom_a_scan_runs(created, step):
     assert len(walks) <= 1500 // TURNS_PER_WALK
 
 
-def test_a_new_repository_owes_no_walk_for_the_time_before_it():
+def test_new_repositorys_first_full_walk_is_scheduled_from_its_creation():
     assert turns_without_walk(created=100, covered=90).stop == 100 + TURNS_PER_WALK

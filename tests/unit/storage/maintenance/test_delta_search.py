@@ -96,7 +96,7 @@ def depths(store):
 
 @pytest.mark.parametrize("thin", [False, True])
 @pytest.mark.parametrize("shape", ["lines", "minified", "binary"])
-def test_a_file_that_changes_and_moves_costs_what_it_costs_with_git(tmp_path, shape, thin):
+def test_edited_and_renamed_file_packs_about_as_small_as_with_git(tmp_path, shape, thin):
     history = History(tmp_path, shape)
     for number, name in enumerate([b"app.1f3a.js", b"app.77c0.js", b"other"]):
         history.edit(8, name, thin)
@@ -124,7 +124,7 @@ def test_a_delta_is_computed_where_the_reversed_one_is_poor(tmp_path):
     assert consolidate(history.store, head=history.head).pack_bytes < 1.1 * SIZE
 
 
-def test_a_bundle_with_a_new_name_in_each_commit_gets_deltas(tmp_path):
+def test_js_bundle_renamed_in_each_commit_still_gets_deltas(tmp_path):
     history = History(tmp_path, "minified")
     for number in range(40):
         history.edit(name=b"app.%d.js" % number)
@@ -153,7 +153,7 @@ def noise(*seed):
     return random.Random(str(seed)).randbytes(1000)
 
 
-def test_a_repack_of_unrelated_versions_ends_after_its_sample(tmp_path):
+def test_repack_stops_early_if_its_sample_finds_no_similar_versions(tmp_path):
     store = PackStore(tmp_path)
     push_versions(store, lambda number, version: (b"%02d" % number, noise(number, version)))
     with mock.patch.object(merger.Merger, "write_delta", side_effect=AssertionError):
@@ -163,7 +163,7 @@ def test_a_repack_of_unrelated_versions_ends_after_its_sample(tmp_path):
 
 
 @pytest.mark.parametrize("is_renamed", [False, True])
-def test_a_sample_finds_one_edited_file_among_unrelated_versions(tmp_path, is_renamed):
+def test_sampling_detects_one_edited_file_among_unrelated_versions(tmp_path, is_renamed):
     def content_of(number, version):
         if number:
             return b"%02d" % number, noise(number, version)
@@ -186,7 +186,7 @@ def test_a_long_history_needs_one_whole_copy_and_bounded_chains(tmp_path):
     assert whole == [object_id(BLOB, history.content)]
 
 
-def test_the_default_branch_is_whole_also_after_it_took_a_branch(tmp_path):
+def test_default_branchs_version_is_stored_whole_even_if_newer_versions_exist(tmp_path):
     history = History(tmp_path)
     for _ in range(3):
         history.edit(2)
@@ -197,7 +197,7 @@ def test_the_default_branch_is_whole_also_after_it_took_a_branch(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_any_parts_of_any_history_keep_their_objects(tmp_path, seed):
+def test_merging_random_subsets_of_packs_keeps_all_objects(tmp_path, seed):
     store, _ = pushed_in_steps(tmp_path, seed, 15, list(ObjectFormat)[seed % 2])
     expected, chance = ids(store.packs), random.Random(seed)
     while len(store.digests) > 1:
@@ -207,7 +207,7 @@ def test_any_parts_of_any_history_keep_their_objects(tmp_path, seed):
     store.fsck()
 
 
-def test_a_single_pack_shrinks_once(tmp_path):
+def test_single_pack_is_shrunk_once_and_then_left_alone(tmp_path):
     history = History(tmp_path)
     history.edit(10)
     switch(history.store, merge(history.store), list(history.store.digests))
@@ -216,7 +216,7 @@ def test_a_single_pack_shrinks_once(tmp_path):
     assert consolidate(history.store, gain_min=0.1) is None
 
 
-def test_a_small_gain_leaves_the_pack_and_hopeless_objects_are_tried_once(tmp_path):
+def test_low_gain_keeps_the_old_pack_and_dissimilar_objects_are_not_retried(tmp_path):
     history = History(tmp_path)
     store = history.store
     for _ in range(10):
@@ -233,7 +233,7 @@ def test_a_small_gain_leaves_the_pack_and_hopeless_objects_are_tried_once(tmp_pa
 
 
 @pytest.mark.parametrize("lack", ["time", "memory", "size"])
-def test_the_deltas_of_clients_stay_where_no_new_ones_are_made(tmp_path, monkeypatch, lack):
+def test_pushed_deltas_are_kept_if_the_search_lacks_time_or_memory(tmp_path, monkeypatch, lack):
     history = History(tmp_path)
     history.edit(10, thin=True)
     if lack == "memory":
@@ -249,7 +249,7 @@ def test_the_deltas_of_clients_stay_where_no_new_ones_are_made(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("thin", [False, True])
-def test_a_clone_of_packs_that_stay_apart_has_one_whole_copy(tmp_path, thin):
+def test_clone_from_unmerged_packs_is_about_as_small_as_with_git(tmp_path, thin):
     """Such as packs of several ages, or those that a fork inherited."""
     history = History(tmp_path, "binary")
     store = history.store
@@ -273,7 +273,7 @@ def test_deltas_against_unrelated_files_are_replaced_in_clones_and_merges(tmp_pa
     assert consolidate(history.store).pack_bytes < 2 * history.git_bytes()  # with `other`
 
 
-def test_a_later_search_turns_round_the_deltas_of_a_merge_that_had_no_time(tmp_path):
+def test_later_repack_reverses_deltas_that_a_timed_out_merge_kept(tmp_path):
     history = History(tmp_path)
     history.edit(50, thin=True)
     consolidate(history.store, cpu_s_max=0)
@@ -307,7 +307,7 @@ def is_tangled(store, head, *branches):
 
 
 @pytest.mark.parametrize("state", ["pushed", "with a table", "searched", "out of time"])
-def test_a_tangled_pack_is_replaced_without_a_gain_and_is_then_not_tangled(tmp_path, state):
+def test_pack_with_deltas_across_islands_is_rewritten_even_without_size_gain(tmp_path, state):
     store = PackStore(tmp_path)
     pushed, (_, head, branch, pull) = tangled_pack(210, 210)
     store.add(pushed)
@@ -330,7 +330,7 @@ def test_a_tangled_pack_is_replaced_without_a_gain_and_is_then_not_tangled(tmp_p
     store.fsck(pull)
 
 
-def test_a_pack_is_tangled_only_by_many_deltas_that_a_merge_can_replace(tmp_path, monkeypatch):
+def test_pack_is_tangled_only_with_many_replaceable_deltas_across_islands(tmp_path, monkeypatch):
     store = PackStore(tmp_path, ObjectFormat.SHA256)
     pushed, (_, head, branch, pull) = tangled_pack(100, 5, store.object_format)
     store.add(pushed)
@@ -345,7 +345,7 @@ def test_a_pack_is_tangled_only_by_many_deltas_that_a_merge_can_replace(tmp_path
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_no_merge_leaves_a_branch_a_base_that_only_other_refs_reach(tmp_path, seed):
+def test_merged_branch_never_depends_on_a_delta_base_that_only_other_refs_reach(tmp_path, seed):
     store, source = pushed_in_steps(tmp_path, seed, 5, list(ObjectFormat)[seed % 2])
     line = git_bytes("rev-list", "--first-parent", "HEAD", cwd=source).decode().split()
     consolidate(store, head=bytes.fromhex(line[0]))

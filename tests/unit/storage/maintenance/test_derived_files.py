@@ -64,24 +64,24 @@ def pushed_whole(folder, object_format=ObjectFormat.SHA1):
 
 
 @pytest.mark.parametrize("object_format", list(ObjectFormat))
-def test_a_first_push_brings_roots_and_graph(tmp_path, object_format):
+def test_first_push_writes_roots_and_commit_graph_files(tmp_path, object_format):
     store, _ = pushed_whole(tmp_path, object_format)
     assert checked_kinds(store) == [".commits", ".roots"]
 
 
-def test_a_push_of_very_many_commits_leaves_the_graph_for_later(tmp_path, monkeypatch):
+def test_push_of_very_many_commits_defers_the_commit_graph(tmp_path, monkeypatch):
     monkeypatch.setattr(ingest, "_GRAPH_COMMITS_MAX", 5)
     store, _ = pushed_whole(tmp_path)
     assert checked_kinds(store) == [".roots"]
 
 
-def test_a_merged_pack_brings_roots_and_graph(tmp_path):
+def test_merged_pack_gets_roots_and_commit_graph_files(tmp_path):
     store, _ = pushed_in_steps(tmp_path, 1, 4)
     switch(store, merge(store), list(store.digests))
     assert checked_kinds(store) == [".commits", ".roots"]
 
 
-def test_a_pruned_pack_brings_roots_and_graph(tmp_path):
+def test_pruned_pack_gets_roots_and_commit_graph_files(tmp_path):
     store, source = pushed_whole(tmp_path)
     listed = git_bytes("rev-list", "--objects", "--no-object-names", "b0~1", cwd=source)
     keep = {bytes.fromhex(oid) for oid in listed.decode().split()}
@@ -92,7 +92,7 @@ def test_a_pruned_pack_brings_roots_and_graph(tmp_path):
     assert checked_kinds(store) == [".commits", ".roots"]
 
 
-def test_a_merge_of_the_newer_packs_stores_no_graph_of_them(tmp_path):
+def test_merge_of_only_the_newer_packs_stores_no_commit_graph(tmp_path):
     """Their generations depend on the older packs, and walks rely on generations."""
     store, _ = pushed_in_steps(tmp_path, 1, 4)
     before = set(store.layout.state_dir.rglob("*.commits"))
@@ -109,7 +109,7 @@ def merge_with_tables(store, digests):
 
 
 @pytest.mark.parametrize("kept", [0, 1])
-def test_a_merge_in_a_large_repository_brings_the_tables_that_a_node_would_derive(tmp_path, kept):
+def test_merge_in_a_large_repository_writes_the_same_tables_as_a_rebuild(tmp_path, kept):
     store, _ = pushed_in_steps(tmp_path, 1, 4)
     assert merge_with_tables(store, store.digests[kept:]) == [".changes4", ".commits", ".roots"]
     checked_kinds(store)
@@ -124,14 +124,14 @@ def test_a_small_merged_pack_gets_its_table_without_the_graphs_of_other_packs(
     assert merge_with_tables(store, store.digests[1:]) == [".changes4", ".roots"]
 
 
-def test_a_merge_whose_tables_take_too_long_goes_on_without_them(tmp_path, monkeypatch):
+def test_merge_skips_tables_that_take_too_long_to_build(tmp_path, monkeypatch):
     store, _ = pushed_in_steps(tmp_path, 1, 4)
     monkeypatch.setattr(consolidate, "build_pack_changes", lambda *_: all(1 for _ in repeat(1)))
     monkeypatch.setattr(consolidate, "_TABLES_S_FREE", 0.01)
     assert ".changes4" not in merge_with_tables(store, store.digests[1:])
 
 
-def test_damage_in_a_pack_that_stays_costs_a_merge_only_its_tables(tmp_path, monkeypatch):
+def test_merge_skips_its_tables_if_an_unmerged_pack_is_damaged(tmp_path, monkeypatch):
     monkeypatch.setattr(consolidate, "SMALL_CHANGES_OBJECTS_MIN", 1)
     store, oids = two_pushes(tmp_path)
     with damaged(store, oids[4], oids[1]):
@@ -139,7 +139,7 @@ def test_damage_in_a_pack_that_stays_costs_a_merge_only_its_tables(tmp_path, mon
 
 
 @pytest.mark.parametrize("kept_bytes", [0, 200])
-def test_a_table_that_a_power_cut_damaged_makes_space_for_a_new_one(tmp_path, kept_bytes):
+def test_truncated_table_is_deleted_so_that_it_can_be_rebuilt(tmp_path, kept_bytes):
     """The node derives a table only where it finds no file."""
     store, _ = pushed_whole(tmp_path)
     [pack] = store.packs.packs
@@ -153,7 +153,9 @@ def test_a_table_that_a_power_cut_damaged_makes_space_for_a_new_one(tmp_path, ke
 
 @pytest.mark.parametrize("kept_bytes", [0, 100, -1])
 @pytest.mark.parametrize("maker", ["push", "merge"])
-def test_a_large_pack_brings_its_entries_in_order(tmp_path, monkeypatch, maker, kept_bytes):
+def test_large_pack_gets_an_entry_table_that_is_rebuilt_if_damaged(
+    tmp_path, monkeypatch, maker, kept_bytes
+):
     """A reader of a damaged file sorts the index, and the file is made again."""
     for module in (entry_types, packfile):
         monkeypatch.setattr(module, "TABLE_OBJECTS_MIN", 1)
@@ -224,7 +226,7 @@ def damaged(store, oid, mistaken_for=None):
     "derive",
     [entry_types.write_entry_table, pack_roots, commit_graph.commit_graph_of, write_pack_changes],
 )
-def test_nothing_is_stored_that_was_derived_from_damage(tmp_path, monkeypatch, part, derive):
+def test_no_derived_file_is_stored_from_a_damaged_pack(tmp_path, monkeypatch, part, derive):
     """Not even by a job that opened the files before they were healed."""
     store, oids = two_pushes(tmp_path)
     monkeypatch.setattr(entry_types, "TABLE_OBJECTS_MIN", 1)
@@ -239,7 +241,7 @@ def test_nothing_is_stored_that_was_derived_from_damage(tmp_path, monkeypatch, p
     assert derived_files(store)
 
 
-def test_no_table_is_made_from_a_wrong_tree_of_another_pack(tmp_path):
+def test_table_build_fails_on_a_corrupt_tree_in_another_pack(tmp_path):
     store, oids = two_pushes(tmp_path)
     commit_graph.commit_graphs(reopened(store))
     objects = reopened(store)
@@ -247,7 +249,7 @@ def test_no_table_is_made_from_a_wrong_tree_of_another_pack(tmp_path):
         write_pack_changes(objects, objects.packs[1])
 
 
-def test_no_graph_is_stored_while_a_small_pack_hides_a_parent(tmp_path, monkeypatch):
+def test_no_graph_is_stored_while_damage_in_a_small_pack_hides_a_parent(tmp_path, monkeypatch):
     store, oids = two_pushes(tmp_path)
     with damaged(store, oids[5]):
         with monkeypatch.context() as patch:
@@ -258,7 +260,7 @@ def test_no_graph_is_stored_while_a_small_pack_hides_a_parent(tmp_path, monkeypa
     assert derived_files(store) == []
 
 
-def test_a_worker_forgets_what_it_read_before_a_healing(tmp_path):
+def test_worker_drops_cached_reads_after_a_pack_is_repaired(tmp_path):
     store, oids = two_pushes(tmp_path)
     with damaged(store, oids[4], oids[1]):
         assert cached_history(store.description()).tree(oids[4])[b"file"][1] == oids[0]

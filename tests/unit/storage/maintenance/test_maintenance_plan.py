@@ -27,22 +27,22 @@ def counts(packs: list[PackSize]) -> list[int]:
     return sorted(pack.object_count for pack in packs)
 
 
-def test_progressions_are_left_alone() -> None:
+def test_geometric_progression_of_packs_is_not_merged() -> None:
     assert geometric(sizes()) == []
     assert geometric(sizes(5)) == []
     assert geometric(sizes(100, 40, 20, 3)) == []
 
 
-def test_tails_are_merged_and_the_base_stays() -> None:
+def test_small_packs_are_merged_and_the_large_base_pack_is_kept() -> None:
     assert counts(geometric(sizes(1000, 3, 3, 3, 3))) == [3, 3, 3, 3]
 
 
-def test_a_base_that_is_not_twice_its_tails_is_merged_too() -> None:
+def test_base_pack_under_twice_the_size_of_the_rest_is_merged_too() -> None:
     assert counts(geometric(sizes(10, 3, 3, 3))) == [3, 3, 3, 10]
 
 
 @given(st.lists(st.integers(1, 1000), max_size=60))
-def test_what_is_left_is_a_progression(all_counts: list[int]) -> None:
+def test_packs_after_a_merge_form_a_geometric_progression(all_counts: list[int]) -> None:
     packs = sizes(*all_counts)
     merged = geometric(packs)
     assert len(merged) != 1
@@ -53,7 +53,7 @@ def test_what_is_left_is_a_progression(all_counts: list[int]) -> None:
 
 
 @given(st.lists(st.integers(1, 5), min_size=200, max_size=200))
-def test_a_day_of_pushes_costs_few_copies(pushes: list[int]) -> None:
+def test_write_amplification_of_many_pushes_is_bounded(pushes: list[int]) -> None:
     packs: list[PackSize] = []
     copied = 0
     for number, count in enumerate(pushes):
@@ -83,7 +83,7 @@ def copies_of_an_object(choose, packs: list[PackSize]) -> float:
     return copied / sum(pushes)
 
 
-def test_sparing_merges_copy_far_less_and_never_chase_large_packs() -> None:
+def test_minimal_merges_copy_less_than_geometric_merges() -> None:
     def spare(packs):
         return geometric_minimal(packs, packs_max=50)
 
@@ -94,7 +94,7 @@ def test_sparing_merges_copy_far_less_and_never_chase_large_packs() -> None:
 
 
 @given(st.lists(st.integers(1, 100), max_size=30), st.integers(1, 5000))
-def test_one_run_is_bounded(all_counts: list[int], bytes_max: int) -> None:
+def test_merge_run_stays_within_its_byte_limit(all_counts: list[int], bytes_max: int) -> None:
     chosen = within(sizes(*all_counts), RewriteLimit(bytes_max), list)
     assert len(chosen) != 1
     assert sum(pack.pack_bytes for pack in chosen) <= bytes_max
@@ -124,7 +124,7 @@ def test_packs_that_are_too_large_for_one_run_do_not_make_every_run_large() -> N
 HOUR_MS, GRACE_MS = 3_600_000, 14 * 24 * 3_600_000
 
 
-def test_what_is_pushed_to_every_hour_grows_old_all_the_same() -> None:
+def test_packs_of_a_busy_repository_still_age_enough_to_be_pruned() -> None:
     """A prune leaves young packs alone: merged with every new push, none would ever be old."""
     packs: list[PackSize] = []
     chance = random.Random(1)
@@ -147,7 +147,7 @@ def test_what_is_pushed_to_every_hour_grows_old_all_the_same() -> None:
 
 
 @given(st.lists(st.integers(0, 30 * 24), max_size=40), st.integers(0, 10**9))
-def test_ages_leave_no_pack_out(hours: list[int], grace_ms: int) -> None:
+def test_grouping_by_age_keeps_every_pack(hours: list[int], grace_ms: int) -> None:
     packs = [PackSize(b"%d" % n, 1, 1, hour * HOUR_MS) for n, hour in enumerate(hours)]
     ages = grouped_by_age(packs, 30 * 24 * HOUR_MS, grace_ms)
     assert sorted(itertools.chain(*ages)) == sorted(packs)
@@ -158,7 +158,7 @@ def test_ages_leave_no_pack_out(hours: list[int], grace_ms: int) -> None:
         assert is_old or max(times) - min(times) < max(1, grace_ms // 4)
 
 
-def test_the_deadest_packs_are_rewritten_first() -> None:
+def test_packs_with_the_largest_unreachable_share_are_rewritten_first() -> None:
     small, large, other = PackSize(b"s", 1, 10), PackSize(b"l", 1, 100), PackSize(b"o", 1, 50)
     dead = [(large, 60), (small, 9), (other, 10)]
     assert most_unreachable(dead, 1000) == [small, large, other]
@@ -167,7 +167,7 @@ def test_the_deadest_packs_are_rewritten_first() -> None:
 
 
 @given(st.uuids(), st.floats(1e9, 2e9), st.floats(0.1, 1e6))
-def test_each_repository_has_one_turn_per_interval(
+def test_each_repository_is_scheduled_once_per_interval(
     repository: object, time_s: float, interval_s: float
 ) -> None:
     name = str(repository)
@@ -176,7 +176,7 @@ def test_each_repository_has_one_turn_per_interval(
     assert turn_of(name, time_s + interval_s * 0.5, interval_s) in (turn, turn + 1)
 
 
-def test_turns_of_repositories_are_spread() -> None:
+def test_schedules_of_repositories_are_spread_over_the_interval() -> None:
     day = 86_400.0
     due = [
         sum(turn_of(f"{n}", hour * 3600.0 + 3600, day) > turn_of(f"{n}", hour * 3600.0, day)

@@ -75,7 +75,7 @@ def check_question(job: Prune, answer: Pruned) -> CheckReplacement:
     return CheckReplacement(answer.removed, added, complete=True, retain=job.retain)
 
 
-def test_prune_drops_what_no_ref_reaches_and_the_check_agrees(tmp_path: Path) -> None:
+def test_prune_drops_unreachable_objects_and_passes_verification(tmp_path: Path) -> None:
     store = PackStore(tmp_path / "data")
     first, second, third = three_commits(store)
     in_one_pack(store)
@@ -121,7 +121,7 @@ def test_prune_rewrites_nothing_while_little_is_dead(tmp_path: Path) -> None:
     assert pruned(store, replace(job, dead_bytes_min=dead_bytes))[0].dropped == 6
 
 
-def test_prune_of_bounded_bytes_keeps_what_the_dead_that_stay_refer_to(tmp_path: Path) -> None:
+def test_size_limited_prune_keeps_objects_that_remaining_dead_objects_need(tmp_path: Path) -> None:
     store = PackStore(tmp_path / "data")
     first, second, third = three_commits(store)
     writer = PackWriter()
@@ -161,7 +161,7 @@ def test_prune_keeps_what_a_young_pack_refers_to(tmp_path: Path) -> None:
     assert run_job(question, store.description()) == 2
 
 
-def test_check_without_an_old_pack_follows_what_the_new_one_has_of_it(tmp_path: Path) -> None:
+def test_prune_check_without_an_old_pack_walks_its_objects_in_the_new_pack(tmp_path: Path) -> None:
     """This node lacks the pack: a former value of a ref was only there, and needs the others."""
     store = PackStore(tmp_path / "data")
     first, second, third = three_commits(store)
@@ -199,7 +199,7 @@ def recheck(store: PackStore, answer: Pruned, before: list[bytes], roots: list[b
     run_job(CheckPruneAgain(answer.removed, added, later, roots), store.description())
 
 
-def test_second_look_sees_every_way_to_a_dead_object(tmp_path: Path) -> None:
+def test_recheck_detects_every_kind_of_new_reference_to_a_pruned_object(tmp_path: Path) -> None:
     store = PackStore(tmp_path / "data")
     first, second, third = three_commits(store)
     dead_tree = object_id(TREE, tree(("100644", b"file", object_id(BLOB, b"content 1"))))
@@ -235,9 +235,7 @@ def test_second_look_sees_every_way_to_a_dead_object(tmp_path: Path) -> None:
 
 @settings(max_examples=15, deadline=None)
 @given(seed=st.integers(0, 1000), data=st.data())
-def test_second_look_finds_what_a_walk_over_everything_finds(
-    seed: int, data: st.DataObject
-) -> None:
+def test_incremental_recheck_agrees_with_a_full_walk(seed: int, data: st.DataObject) -> None:
     """Pushes come after a prune was computed, of new commits and of ones that were dead."""
     with tempfile.TemporaryDirectory() as folder:
         store, source = pushed_in_steps(Path(folder), seed, 10)
@@ -273,7 +271,7 @@ def test_second_look_finds_what_a_walk_over_everything_finds(
         assert found == expected
 
 
-def test_a_prune_names_every_file_that_it_has_under_way(
+def test_prune_lists_all_its_temp_files_for_cleanup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The pool removes these files when it kills the job."""
@@ -316,7 +314,7 @@ def test_the_walk_enters_folders_and_reads_each_commit_once(tmp_path: Path, monk
     assert len(read) == len(set(read))
 
 
-def test_a_submodule_neither_needs_nor_keeps_its_commit(tmp_path: Path) -> None:
+def test_gitlink_neither_requires_nor_retains_its_commit(tmp_path: Path) -> None:
     store, writer = PackStore(tmp_path), PackWriter()
     first, _, _ = three_commits(store)
     root = tree(("160000", b"elsewhere", b"1" * 20), ("160000", b"here", first))
@@ -354,7 +352,7 @@ def test_a_prune_refuses_a_repository_that_lacks_a_needed_file(tmp_path: Path) -
         retained_objects(store.packs, [object_id(TREE, root)], [], store.packs)
 
 
-def test_a_prune_holds_no_retained_ids_while_it_merges(tmp_path: Path, monkeypatch) -> None:
+def test_prune_frees_the_retained_id_set_before_merging(tmp_path: Path, monkeypatch) -> None:
     store, retained, merge_packs = PackStore(tmp_path), set(), maintenance_jobs.merge_packs
     heads = three_commits(store)
     in_one_pack(store)
@@ -372,7 +370,9 @@ def test_a_prune_holds_no_retained_ids_while_it_merges(tmp_path: Path, monkeypat
     assert run_job(prune_job(store, heads[:2], []), store.description()).pack.object_count == 6
 
 
-def test_a_prune_changes_nothing_if_a_dead_pack_that_stays_needs_the_rest(tmp_path: Path) -> None:
+def test_prune_changes_nothing_if_a_kept_dead_pack_needs_all_other_dead_objects(
+    tmp_path: Path,
+) -> None:
     store = PackStore(tmp_path)
     first, second, third = three_commits(store)
     noise = random.Random(1).randbytes(5000)

@@ -43,7 +43,7 @@ def views(text: str) -> list[str]:
         ("می", "\u200c\u200d\u200c", "شود"),
     ],
 )
-def test_hidden_text_is_marked(before, hidden, after):
+def test_invisible_characters_are_marked(before, hidden, after):
     text = before + hidden + after
     marks = "".join(f'<span class="t-unseen">U+{ord(one):04X}</span>' for one in hidden)
     assert [view.count(before + marks + after) for view in views(text)] == [1, 1, 4]
@@ -62,13 +62,13 @@ def test_hidden_text_is_marked(before, hidden, after):
         "क्\u200dष क्\u200cष ශ්\u200dරී അവന്\u200d",
     ],
 )
-def test_ordinary_text_stays(text):
+def test_ordinary_text_is_not_marked(text):
     assert [view.count(text) for view in views(text)] == [1, 1, 4]
     assert spelled_text(text) == text
     assert not has_invisible(text)
 
 
-def test_a_document_marks_character_references_and_attributes():
+def test_invisible_characters_in_entities_and_attributes_are_marked():
     shown = render_markdown('a&#xE0041;<b>&#8203;</b> ![x\u200b](a.png "y\U000e0041")', LINKS, 60)
     for expected in (">U+E0041<", ">U+200B<", r'alt="x\u200b"', r'title="y\U000e0041"'):
         assert expected in shown

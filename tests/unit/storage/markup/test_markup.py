@@ -47,7 +47,7 @@ def elements(text: str) -> list[tuple[str, dict[str, str]]]:
         '```"><script>\n</code></pre><script>alert(1)</script>\n```',
     ],
 )
-def test_a_document_can_run_nothing_and_load_nothing_from_elsewhere(text):
+def test_rendered_document_has_no_scripts_or_external_resources(text):
     for tag, attributes in elements(text):
         assert tag in ("p", "a", "img", "pre", "code")
         assert set(attributes) <= {"href", "src", "alt", "rel", "id", "name", "tabindex", "class"}
@@ -100,7 +100,7 @@ def test_relative_links_stay_in_the_repository(written, target):
         ("../../raw/next/a.png", "t/r.git/raw/next/a.png"),
     ],
 )
-def test_only_links_lead_to_other_pages_and_repositories(written, target):
+def test_links_may_leave_the_repository_but_images_may_not(written, target):
     own = "/git/t/r.git/"
     links = Links(f"{own}blob/main", f"{own}raw/main", b"", own, "/git/")
     assert links.link(written, ()) == f"/git/{target}"
@@ -111,7 +111,7 @@ def test_only_links_lead_to_other_pages_and_repositories(written, target):
     ("heading", "kept", "dropped"),
     [("می\u200cشود", "می\u200cشود", "میشود"), ("👩\u200d💻 Work", "%E2%80%8D-work", "-work")],
 )
-def test_a_link_finds_a_heading_with_or_without_its_joiners(heading, kept, dropped):
+def test_link_finds_its_heading_with_or_without_zero_width_joiners(heading, kept, dropped):
     found = elements(f"# {heading}\n[x](#{kept}) [x](#{dropped}) [x](same.md#{kept})")
     fragments = {unquote(each["href"].partition("#")[2]) for _, each in found if "href" in each}
     assert fragments == {found[0][1]["id"]}
@@ -138,7 +138,7 @@ def test_layout_attributes_stay():
     assert [start for start in starts if start not in shown] == []
 
 
-def test_a_picture_from_elsewhere_becomes_a_link():
+def test_external_image_becomes_a_link():
     text = (
         "![one](https://example.com/1.png) [![two](https://example.com/2.png)](two.md) ![](3.png)"
     )
@@ -150,7 +150,7 @@ def test_a_picture_from_elsewhere_becomes_a_link():
     assert ">two</a>" in rendered(text)
 
 
-def test_tables_tasks_anchors_fences_and_bare_urls():
+def test_gfm_tables_tasks_anchors_fences_and_bare_urls_are_rendered():
     found = rendered(
         "# Set `up`!\n# Set up\n\n|a|\n|-:|\n|1|\n\n- [x] done\n- [ ] open\n\n"
         "```python\ndef f(): 'https://example.com/code'\n```\nSee https://example.com/x.\n"
@@ -171,13 +171,13 @@ def test_highlighting_keeps_every_line_and_character(name):
     assert all(line.count("<span") == line.count("</span>") for line in marked)
 
 
-def test_characters_that_reorder_a_line_are_shown():
+def test_bidi_control_characters_are_shown_as_code_points():
     [line], _ = highlight_file("a.py", ["x = 1  # \u202e"], 60)
     assert "U+202E" in line
     assert "\u202e" not in line
 
 
-def test_a_text_that_takes_too_long_is_given_up():
+def test_slow_highlighting_and_rendering_time_out():
     assert highlight_file("a.c", ["int f(int a) { return a; }"] * 200_000, 0.02) == ([], "")
     assert render_markdown("*a* [b](c)\n\n" * 200_000, LINKS, 0.02) is None
 
@@ -189,13 +189,13 @@ def test_a_short_document_cannot_make_a_huge_page():
     assert rendered("<section>" * 5000) is None
 
 
-def test_the_parser_ends_alone_when_time_or_memory_runs_out():
+def test_parser_returns_nothing_when_time_or_memory_runs_out():
     assert unsafe_html("*a* " * 100_000, 0.001, 10**9) is None
     assert unsafe_html("*a* " * 2_000_000, 60, 10**9) is None
     assert unsafe_html("*a*", 60, 100) == "<p><em>a</em></p>\n"
 
 
-def test_only_a_job_imports_the_libraries():
+def test_markup_libraries_are_not_imported_at_startup():
     code = "import sys, quorepo.rpc.node.edge_wiring, quorepo.storage.worker; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"pygments", "cmarkgfm", "nh3"}.intersection(modules)
@@ -213,7 +213,7 @@ def test_a_fence_keeps_its_last_empty_line():
     assert "<code>a\n\n</code>" in rendered("```\na\n\n```")
 
 
-def test_bare_urls_are_whole():
+def test_bare_urls_are_linked_in_full():
     urls = ["https://example.org/Tree_(graph)", "https://example.org/__init__.py"]
     shown = rendered(f"({urls[0]}), {urls[1]}. www.example.org")
     assert re.findall('href="(.*?)"', shown) == [*urls, "http://www.example.org"]

@@ -44,7 +44,7 @@ def source(expected: str) -> str:
         "the words ⟦AB 5 CD⟧ and ⟦EF GH⟧ differ.",
     ],
 )
-def test_a_sentence_is_one_isolate_with_and_without_colours(expected):
+def test_rtl_sentence_is_one_bidi_isolate_with_or_without_highlighting(expected):
     line = source(expected)
     (coloured,), _ = highlight_file("a.md", [line], 60)
     plain = [file_html(name, line) for name in ("a.md", "a.TXT", "docs/README", "LICENSE-MIT")]
@@ -82,7 +82,7 @@ def test_code_and_data_keep_their_order_with_and_without_colours(expected):
         ("a.rst", "⟦A ⟦``x``⟧ 1⟧\n\nx::\n\n  ⟦A⟧ 1\n\n.. code:: sh\n\n  ⟦A⟧ 1\n\n⟦A 1⟧"),
     ],
 )
-def test_colours_tell_prose_from_code(name, expected):
+def test_highlighting_isolates_rtl_prose_separately_from_code(name, expected):
     lines, _ = highlight_file(name, source(expected).split("\n"), 60)
     assert isolates("\n".join(lines)) == expected.translate(HEBREW)
 

@@ -26,32 +26,34 @@ def refused():
 
 
 @pytest.mark.parametrize("operation", [merge, pick, rebase])
-def test_an_edit_is_refused_whichever_side_moved_the_file(history, operation):
+def test_edit_merged_into_a_protected_path_is_refused_whichever_side_moved_the_file(
+    history, operation
+):
     sides = history.forked({"notes": TEXT}, {"ci/job": NEWER}, {"notes": EDITED})
     for ours, theirs in (sides, sides[::-1]):
         with refused():
             files_after(history, operation(ours, theirs))
 
 
-def test_an_edit_that_the_protected_file_has_already_passes(history):
+def test_edit_already_present_in_the_protected_file_is_accepted(history):
     sides = history.forked({"notes": TEXT}, {"ci/job": BOTH}, {"notes": EDITED})
     for ours, theirs in (sides, sides[::-1]):
         assert files_after(history, merge(ours, theirs)) == {"ci/job": BOTH}
 
 
-def test_a_link_in_place_of_a_protected_folder_gets_no_new_target(history):
+def test_retargeting_a_symlink_moved_to_a_protected_folders_path_is_refused(history):
     old, new = (LINK, b"reviewed"), (LINK, b"elsewhere")
     sides = history.forked({"notes": old}, {"ci": old}, {"notes": new})
     with refused():
         files_after(history, merge(*sides))
 
 
-def test_a_file_with_the_name_of_a_protected_folder_takes_an_edit(history):
+def test_edit_of_a_regular_file_named_like_a_protected_folder_is_accepted(history):
     sides = history.forked({"notes": TEXT}, {"ci": TEXT}, {"notes": EDITED})
     assert files_after(history, merge(*sides)) == {"ci": EDITED}
 
 
-def test_only_a_resolution_of_the_protected_file_settles_an_edit(history):
+def test_edit_moved_into_a_protected_file_needs_a_resolution_for_that_file(history):
     sides = history.forked(
         {"notes": TEXT}, {"ci/job": NEWER, "other": b"o"}, {"notes": EDITED, "other": b"t"}
     )
@@ -75,11 +77,11 @@ def crossed(history, ours, theirs):
     [("ci/job", {}), ("ci/renamed", {}), ("ci/renamed", {"ci/job/helper": b"h\n"})],
     ids=["in place", "renamed on both sides", "renamed, and a folder has its name"],
 )
-def test_an_edit_in_a_merge_base_does_not_bring_an_older_version_back(history, path, others):
+def test_criss_cross_merge_cannot_restore_an_older_protected_file(history, path, others):
     with refused():
         files_after(history, crossed(history, {path: NEWER} | others, {path: TEXT} | others))
 
 
-def test_an_edit_in_a_merge_base_is_no_obstacle_if_the_sides_agree(history):
+def test_criss_cross_merge_is_accepted_if_both_sides_agree_on_the_protected_file(history):
     same = {"ci/job": NEWER}
     assert files_after(history, crossed(history, same, same | {"t": b"t"})) == same | {"t": b"t"}

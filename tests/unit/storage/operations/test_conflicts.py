@@ -126,7 +126,7 @@ KINDS = {
 THEIRS = dict.fromkeys(KINDS, "theirs")
 
 
-def test_conflicts_have_the_paths_and_texts_of_git(sides: Sides) -> None:
+def test_conflict_paths_and_texts_match_git(sides: Sides) -> None:
     conflicts, (tree, paths) = sides.conflicts(), sides.merge_of_git()
     assert {path: conflict.kind for path, conflict in conflicts.items()} == KINDS
     assert list(conflicts) == [path.removesuffix("~ours") for path in paths]
@@ -154,7 +154,7 @@ def test_resolutions_complete_the_merge(sides: Sides) -> None:
     assert read("place/inner") == b"in a folder\n"
 
 
-def test_resolutions_that_do_not_settle_the_conflicts_are_refused(sides: Sides) -> None:
+def test_incomplete_or_invalid_resolutions_are_refused(sides: Sides) -> None:
     marked = sides.conflicts()["both"].text
     for choices, error, words in (
         ({p: c for p, c in THEIRS.items() if p != "gone"}, InvalidArgument, "missing for 'gone'"),
@@ -168,7 +168,7 @@ def test_resolutions_that_do_not_settle_the_conflicts_are_refused(sides: Sides) 
     assert sides.resolve(THEIRS | {"both": marked}, allow_markers=True)("both") == marked
 
 
-def test_texts_are_bounded_and_large_files_are_still_merged(tmp_path: Path) -> None:
+def test_conflict_texts_are_size_limited_and_large_files_are_still_merged(tmp_path: Path) -> None:
     def files(first: bytes, last: bytes, clean: tuple[bytes, bytes]) -> Files:
         half = b"".join(b"%09999d\n" % n for n in range(TEXT_BYTES_MAX // 20_000 + 1))
         return {
@@ -218,7 +218,9 @@ def test_lines_are_merged_as_git_merges_them(tmp_path: Path) -> None:
     assert len(different) <= 5, different
 
 
-def test_a_comparison_that_takes_too_long_still_merges(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merge_succeeds_when_the_line_diff_hits_its_step_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(line_changes, "_STEPS_MAX", 50)
     versions = text("a"), text("a", n2="o", n8="o"), text("a", n5="t", n17="t")
     merged = merge_lines(versions, (b"o", b"t"), 7, is_union=False)

@@ -17,7 +17,7 @@ def patterns(text):
     return FilePatterns(checked_file_patterns(text.split()))
 
 
-def test_plain_paths_are_protected_as_git_ignores_them(work):
+def test_patterns_match_plain_paths_as_gitignore_does(work):
     chance = random.Random(1)
     paths = ["/".join(names) for n in (1, 2, 3) for names in itertools.product(NAMES, repeat=n)]
 
@@ -57,7 +57,7 @@ def test_plain_paths_are_protected_as_git_ignores_them(work):
         ("*.env !example.env", "EXAMPLE.env"),
     ],
 )
-def test_a_path_that_another_file_system_could_take_for_a_protected_one(given, path):
+def test_file_system_aliases_of_a_protected_path_are_protected(given, path):
     assert patterns(given).protects(path.encode())
 
 
@@ -75,7 +75,7 @@ def test_a_path_that_another_file_system_could_take_for_a_protected_one(given, p
         ("*.env !example.env", "a/example.env"),
     ],
 )
-def test_other_paths_stay_open(given, path):
+def test_unmatched_paths_are_not_protected(given, path):
     assert not patterns(given).protects(path.encode())
 
 
@@ -113,7 +113,7 @@ def test_a_link_is_protected_where_it_could_supply_a_protected_path():
         (["/*", "!/src/docs/"], "no effect"),
     ],
 )
-def test_a_pattern_that_cannot_do_what_it_says_is_refused(given, cause):
+def test_malformed_or_misleading_pattern_is_refused(given, cause):
     with pytest.raises(InvalidArgument, match=cause):
         checked_file_patterns(given)
 

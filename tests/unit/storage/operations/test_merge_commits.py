@@ -46,7 +46,9 @@ def test_a_fast_forward_needs_no_commit_and_no_author(history, mode):
 
 
 @pytest.mark.parametrize(("mode", "parents"), [("commit", 2), ("squash", 1)])
-def test_a_merge_commit_or_a_squash_is_made_where_a_fast_forward_would_do(history, mode, parents):
+def test_commit_and_squash_modes_create_a_commit_even_if_fast_forward_is_possible(
+    history, mode, parents
+):
     new = history.commit(A | B, old := history.commit(A))
     tip, answer = history.combine(merge(old, new, mode))
     assert answer == {"outcome": "commit", "commit": tip.hex()}
@@ -87,7 +89,7 @@ def test_only_a_squash_warns_that_it_changes_nothing(history, mode):
     assert ("warnings" in answer) == (mode == "squash")
 
 
-def test_a_check_names_the_bases_of_a_merge_but_none_of_a_cherry_pick(history):
+def test_merge_check_lists_merge_bases_but_cherry_pick_check_does_not(history):
     root = history.commit(A)
     ours = history.commit({"a": b"ours"}, root)
     for files in (A | B, {"a": b"theirs"}):
@@ -99,7 +101,7 @@ def test_a_check_names_the_bases_of_a_merge_but_none_of_a_cherry_pick(history):
 # Cherry-picks and reverts
 
 
-def test_a_merge_is_picked_as_its_change_against_the_named_parent(history):
+def test_cherry_pick_of_a_merge_applies_its_diff_against_the_mainline_parent(history):
     both = history.commit(A | B | C, *history.forked(A, A | B, A | C))
     ours = history.commit(D)
     with pytest.raises(InvalidArgument, match="mainline is needed"):
@@ -236,7 +238,7 @@ def unverified(commit):
     return f"quorepo from unverified {commit.hex()[:12]}"
 
 
-def test_a_squash_names_an_unsigned_commit_that_a_merge_keeps_as_an_ancestor(history):
+def test_squash_names_an_unsigned_commit_as_unverified_but_a_merge_does_not(history):
     ours, unsigned = history.forked(A, A | B, A | C)
     theirs = history.commit(A | C | D, unsigned, sign=by_user)
     assert committer(history, merge(ours, theirs, "squash")) == unverified(unsigned)
@@ -244,7 +246,7 @@ def test_a_squash_names_an_unsigned_commit_that_a_merge_keeps_as_an_ancestor(his
 
 
 @pytest.mark.parametrize("operation", [merge, pick])
-def test_a_resolution_is_signed_as_the_callers_content(history, operation):
+def test_conflict_resolution_is_signed_on_behalf_of_the_caller(history, operation):
     root = history.commit(A)
     ours = history.commit({"a": b"ours"}, root)
     clean, rival = (history.commit(one, root, sign=by_user) for one in (A | B, {"a": b"theirs"}))
@@ -253,18 +255,18 @@ def test_a_resolution_is_signed_as_the_callers_content(history, operation):
     assert committer(history, operation(ours, rival, resolved=THEIR_A)) == "quorepo for ada"
 
 
-def test_a_cherry_pick_of_a_signed_merge_names_an_unsigned_commit_that_it_brought(history):
+def test_cherry_pick_of_a_signed_merge_names_its_unsigned_commit_as_unverified(history):
     mainline, unsigned = history.forked(A, A | B, A | C)
     both = history.commit(A | B | C, mainline, unsigned, sign=by_user)
     assert committer(history, pick(mainline, both, mainline=1)) == unverified(unsigned)
 
 
-def test_a_revert_is_signed_as_the_callers_content(history):
+def test_revert_is_signed_on_behalf_of_the_caller(history):
     both = history.commit(A | B | C, *history.forked(A, A | B, A | C))
     assert committer(history, pick(both, both, mainline=1, revert=True)) == "quorepo for ada"
 
 
-def test_a_cherry_pick_of_an_unsigned_root_names_it(history):
+def test_cherry_pick_of_an_unsigned_root_names_it_as_unverified(history):
     root = history.commit(B)
     assert committer(history, pick(history.commit(A), root)) == unverified(root)
 
@@ -277,7 +279,7 @@ def test_a_users_signature_covers_unsigned_ancestors_but_the_servers_does_not(hi
         assert committer(history, rebase(change, ours, unsigned)) == name
 
 
-def test_only_the_first_commit_of_a_rebase_names_an_unsigned_ancestor(history):
+def test_only_the_first_rebased_commit_names_an_unsigned_ancestor_as_unverified(history):
     onto, unsigned = history.forked({}, A, B)
     first = history.commit(B | C, unsigned, sign=by_server)
     second = history.commit(B | C | D, first, sign=by_server)

@@ -101,14 +101,14 @@ def test_edit_follows_its_own_file_when_equal_files_move(
         assert objects.tree_of(bytes.fromhex(tip)).hex() == wanted
 
 
-def test_deleted_file_did_not_move_to_where_its_twin_went(tmp_path: Path) -> None:
+def test_edit_of_a_deleted_file_conflicts_although_an_identical_file_moved(tmp_path: Path) -> None:
     """Its edit went into the twin, and the merge reported success."""
     base = {"a1": TEXT, "z1": TEXT}
     made = Merging(tmp_path, three(base, {"n/z1": TEXT}, base | {"a1": EDITED}))
     assert made.merge() == made.merge_of_git() == CONFLICT
 
 
-def test_edit_of_one_of_many_equal_files_in_a_moved_folder_is_no_guess(tmp_path: Path) -> None:
+def test_edit_of_one_of_many_identical_moved_files_conflicts(tmp_path: Path) -> None:
     """git 2.39 puts the edit into the package's neighbour."""
     names = [f"{package}/__init__.py" for package in ("one", "two", "three")]
     base = {f"src/{name}": TEXT for name in names}
@@ -117,7 +117,7 @@ def test_edit_of_one_of_many_equal_files_in_a_moved_folder_is_no_guess(tmp_path:
     assert made.merge() == CONFLICT
 
 
-def test_folder_of_equal_files_that_both_sides_moved_is_no_conflict(tmp_path: Path) -> None:
+def test_folder_of_identical_files_moved_by_both_sides_is_no_conflict(tmp_path: Path) -> None:
     base = {f"src/{number}/__init__.py": TEXT for number in range(5)}
     moved = {f"lib/{number}/__init__.py": TEXT for number in range(5)}
     made = Merging(tmp_path, three(base, moved | {"ours": b"1\n"}, moved | {"theirs": b"2\n"}))
@@ -149,7 +149,7 @@ def like(percent: int) -> bytes:
         ),
     ],
 )
-def test_an_edit_never_goes_where_git_does_not_put_it(
+def test_merge_of_an_edit_and_a_move_matches_git_or_conflicts(
     tmp_path: Path, base: dict[str, bytes], ours: dict[str, bytes], theirs: dict[str, bytes]
 ) -> None:
     made = Merging(tmp_path, three(base, ours, theirs))
@@ -189,7 +189,9 @@ def test_moved_file_is_found_among_thousands_of_changes(tmp_path: Path) -> None:
     assert made.merge() == made.merge_of_git() != CONFLICT
 
 
-def test_search_for_moved_files_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rename_search_over_its_limit_gives_a_conflict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """And then a file that may have moved is a conflict."""
     base = {f"{number}": TEXT + b"%d\n" % number for number in range(20)}
     ours = {f"n{number}": TEXT + b"%d\nmore\n" % number for number in range(20)}
@@ -198,7 +200,7 @@ def test_search_for_moved_files_ends(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert made.merge() == CONFLICT
 
 
-def test_a_doubtful_move_is_resolved_at_the_new_path(tmp_path):
+def test_ambiguous_rename_is_resolved_at_the_new_path(tmp_path):
     base, moved = ({f"{top}/{part}/f": TEXT for part in "ab"} for top in ("old", "new"))
     right = b"\n".join(commit_of("right", 4, 0, moved | {"new/a/f": EDITED}))
     made = Merging(tmp_path, three(base, moved, base | {"old/a/f": EDITED}) + right)
@@ -218,7 +220,7 @@ def test_a_doubtful_move_is_resolved_at_the_new_path(tmp_path):
         resolve(b"elsewhere", "content", EDITED)
 
 
-def test_a_clear_best_match_among_namesakes_is_no_conflict(tmp_path):
+def test_clear_best_match_among_same_named_files_is_no_conflict(tmp_path):
     base = {"old/a/f": MAKE, "old/b/f": like(85)}
     moved = {path.replace("old", "new"): b"new\n" + text for path, text in base.items()}
     made = Merging(tmp_path, three(base, moved, base | {"old/a/f": MAKE + b"end\n"}))
@@ -235,7 +237,7 @@ def test_a_new_file_in_a_moved_folder_gets_a_warning(tmp_path, stays):
 
 
 @pytest.mark.parametrize("kept", [{"c/site": MAKE, "c.old": TEXT}, {"c/site": MAKE}, {"c": TEXT}])
-def test_a_crossed_merge_drops_no_folder(tmp_path, kept):
+def test_criss_cross_merge_drops_no_folder(tmp_path, kept):
     lines = [three({}, {"c": TEXT}, {"c/site": MAKE})]
     for name, mark, files in (("ours", 2, {"c": TEXT}), ("theirs", 3, kept)):
         merge = commit_of(name, mark + 2, mark, files)
@@ -247,7 +249,7 @@ def test_a_crossed_merge_drops_no_folder(tmp_path, kept):
 
 
 @pytest.mark.parametrize("modes", [(644, 755), (755, 644)])
-def test_a_crossed_merge_settles_a_mode_as_git_does(tmp_path, modes):
+def test_criss_cross_merge_resolves_a_mode_as_git_does(tmp_path, modes):
     lines = commit_of("base", 1, 0, {})
     for mark in range(2, 6):
         name, mode = ("ours", "theirs")[mark % 2], b"M %d" % modes[mark % 2]
@@ -284,7 +286,9 @@ def test_mainline_one_is_the_parent_of_an_ordinary_commit(tmp_path):
         ("3a", "2a 3", CONFLICT, ""),  # a skip would lose the removal of `a`
     ],
 )
-def test_a_rebase_skips_only_what_the_target_still_has(tmp_path, target, topic, replayed, warning):
+def test_rebase_skips_only_commits_whose_changes_the_target_still_has(
+    tmp_path, target, topic, replayed, warning
+):
     """A word is a commit: the content of the file `v`, and the names of further files."""
     lines = commit_of("base", 1, 0, {"v": b"1"})
     for name, words, more in (("target", "1 " + target, "z"), ("topic", topic, "")):
@@ -365,7 +369,7 @@ REPLAYS = {  # the target, the topic, the result if it is not the target's tree,
 
 
 @pytest.mark.parametrize("case", REPLAYS)
-def test_a_rebase_follows_what_the_target_moved(tmp_path, monkeypatch, case):
+def test_rebase_follows_renames_made_by_the_target(tmp_path, monkeypatch, case):
     monkeypatch.setattr(replays, "_SEARCH_STEPS_MAX", 150)  # less than the folder's move takes
     target, topic, result, warning = REPLAYS[case]
     made = branches(tmp_path, SRC, target=[SRC, *target], topic=topic, right=[result or target[-1]])
@@ -397,19 +401,19 @@ def compare(folder: Path, seed: int, count: int) -> None:
     assert needless <= 2 + count // 20
 
 
-def test_merges_of_moved_files_are_gits(tmp_path: Path) -> None:
+def test_merges_of_moved_files_match_git(tmp_path: Path) -> None:
     compare(tmp_path, 1, 60)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 12))
-def test_many_merges_of_moved_files_are_gits(tmp_path: Path, seed: int) -> None:
+def test_many_merges_of_moved_files_match_git(tmp_path: Path, seed: int) -> None:
     compare(tmp_path, seed, 300)
 
 
 @pytest.mark.parametrize("kind", ["pick", "rebase"])
 @pytest.mark.parametrize("encoding", ["ISO-8859-1", "x-unknown"])
-def test_commit_that_is_not_utf8_is_made_again_readable(
+def test_replayed_non_utf8_commit_is_converted_or_keeps_its_encoding_header(
     tmp_path: Path, kind: str, encoding: str
 ) -> None:
     """The new commit had the old bytes, and nothing that said what they were."""

@@ -84,7 +84,7 @@ def test_files_that_come_unchanged_from_a_branch_are_not_read(history, monkeypat
     assert (BLOB, b"dirty\r\n") not in [result for _, result in reads]
 
 
-def test_a_merged_file_and_a_picked_file_are_still_checked(history):
+def test_merged_and_cherry_picked_files_still_get_line_ending_warnings(history):
     versions = text(), text(n1="ours\r"), text(n18="theirs")
     sides = history.forked(*(TEXT | {"a.txt": version} for version in versions))
     assert len(history.combine(merge(*sides))[1]["warnings"]) == 1

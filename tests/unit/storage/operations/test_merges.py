@@ -151,7 +151,7 @@ relaxed = [HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
 @pytest.mark.parametrize("check", CHECKS)
 @given(case=cases)
 @settings(max_examples=3, derandomize=True, deadline=None, suppress_health_check=relaxed)
-def test_results_are_gits(
+def test_merge_results_match_git(
     check: Callable[[Merges], None], case: Case, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     check(Merges(tmp_path_factory.mktemp("merges") / "h", *case))
@@ -161,7 +161,7 @@ def test_results_are_gits(
 @pytest.mark.parametrize("check", CHECKS)
 @given(case=cases)
 @settings(max_examples=100, deadline=None, suppress_health_check=relaxed)
-def test_results_are_gits_on_many_histories(
+def test_merge_results_match_git_on_many_histories(
     check: Callable[[Merges], None], case: Case, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     check(Merges(tmp_path_factory.mktemp("merges") / "h", *case))

@@ -93,7 +93,7 @@ def test_a_side_cannot_be_chosen_for_a_new_path_that_has_another_file(history):
         resolve(history, sides, drop, (b"new/n", "theirs"))
 
 
-def test_two_new_files_for_one_new_path_conflict_where_they_are(history):
+def test_two_new_files_moved_to_one_path_conflict_at_their_original_paths(history):
     base = {"x/a": A, "y/b": B}
     sides = history.forked(base, {"new/a": A, "new/b": B}, base | {"x/n": NEW, "y/n": C})
     found = [(one.path, one.other_path) for one in combine(history, merge(*sides)).first]

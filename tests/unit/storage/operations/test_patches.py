@@ -84,7 +84,7 @@ def repository(tmp_path_factory):
 
 
 @pytest.mark.parametrize("options", ["", "--no-prefix", "-C -C", "--no-renames", "-B", "-U1"])
-def test_a_diff_gives_the_tree_that_it_was_made_of(repository, options):
+def test_applied_diff_reproduces_the_target_tree(repository, options):
     diff = repository.run("diff", "--binary", *options.split(), "main~2", "main~")
     assert repository.ours(repository.base, diff)["tree"] == repository.oid("main~^{tree}")
 
@@ -104,7 +104,7 @@ def test_joined_mails_may_each_have_a_byte_order_mark(repository):
     assert ours["commit"] == repository.am(repository.base, b"".join(mails))
 
 
-def test_sha256(tmp_path):
+def test_mails_in_a_sha256_repository_give_the_commit_of_git_am(tmp_path):
     repository = make(tmp_path, "sha256")
     mails = repository.run("format-patch", "--stdout", "-2", "main")
     ours = repository.ours(repository.base, mails, mails=True)
@@ -229,14 +229,14 @@ def test_a_hunk_that_fits_twice_in_a_changed_file_is_refused(settings, above, ma
 
 
 @pytest.mark.parametrize("above", [0, 7])
-def test_a_hunk_that_was_applied_before_does_not_change_its_twin(settings, above):
+def test_already_applied_hunk_is_refused_instead_of_matching_elsewhere(settings, above):
     diff = settings.run("diff", "off-0", "on-0")
     for patch in diff, without_index(diff):
         with pytest.raises(Rejected, match=f"already has its result at line {above + 11}"):
             settings.ours(settings.oid(f"on-{above}"), patch)
 
 
-def test_without_an_index_line_only_a_hunk_at_its_line_may_fit_twice(settings):
+def test_hunk_without_an_index_line_that_fits_twice_applies_only_at_its_stated_line(settings):
     diff, base = without_index(settings.run("diff", "off-0", "on-0")), settings.oid("off-0")
     assert settings.ours(base, diff)["tree"] == settings.oid("on-0^{tree}")
     with pytest.raises(Rejected, match="is ambiguous"):
@@ -245,7 +245,7 @@ def test_without_an_index_line_only_a_hunk_at_its_line_may_fit_twice(settings):
         settings.ours(base, diff, unambiguous=True)
 
 
-def test_a_hunk_that_moved_casts_doubt_on_the_lines_of_the_others(settings):
+def test_hunk_that_fits_twice_is_ambiguous_if_another_hunk_needed_an_offset(settings):
     twin = settings.run("diff", "off-0", "on-0").partition(b"+++ b/app.ini\n")[2]
     moved = b"@@ -18,2 +18,2 @@\n-[staging]\n+[test]\n a\n"
     with pytest.raises(Rejected, match=r"hunk 1 .* is ambiguous"):
@@ -285,7 +285,7 @@ def test_many_hunks_of_a_long_file_are_checked_within_the_limit_of_work(tmp_path
 
 
 @pytest.mark.parametrize("line", [1, 9])
-def test_a_hunk_that_fits_once_may_move_and_says_so(repository, line):
+def test_unambiguous_hunk_is_applied_at_an_offset_with_a_warning(repository, line):
     diff = DIFF + b"@@ -%d,2 +9,2 @@\n line 4\n-line 5\n+five\n" % line
     ours = repository.ours(repository.base, diff, unambiguous=True)
     assert ours["tree"] == repository.apply(repository.base, DIFF + HUNK)
@@ -294,7 +294,7 @@ def test_a_hunk_that_fits_once_may_move_and_says_so(repository, line):
         repository.ours(repository.base, diff)
 
 
-def test_lines_are_not_appended_twice(repository):
+def test_already_appended_lines_are_refused(repository):
     diff = DIFF + b"@@ -30 +30,2 @@\n line 29\n+end\n"
     with pytest.raises(Rejected, match="do not end the file"):
         repository.ours(repository.tip, diff, unambiguous=True)
@@ -331,7 +331,7 @@ def test_a_diff_of_two_folders_creates_and_deletes(repository, tmp_path):
     assert repository.ours(repository.base, diff)["tree"] == repository.apply(repository.base, diff)
 
 
-def test_a_folder_is_not_taken_for_a_prefix(repository):
+def test_leading_folder_of_an_unprefixed_diff_path_is_not_stripped(repository):
     diff = b"--- %bgone/only\n+++ %bgone/only\n@@ -1 +1 @@\n-gone\n+here\n"
     ours = repository.ours(repository.base, diff % (b"", b""))
     assert ours["tree"] == repository.apply(repository.base, diff % (b"a/", b"b/"))
@@ -383,14 +383,14 @@ SAVED = {
 
 @pytest.mark.parametrize("name", SAVED)
 @pytest.mark.parametrize("mails", [False, True])
-def test_a_patch_that_windows_saved_gives_the_same(repository, name, mails):
+def test_patch_saved_on_windows_gives_the_same_result(repository, name, mails):
     command = ("format-patch", "--stdout", "-1") if mails else ("diff", "--binary", "main~2")
     patch = repository.run(*command, "main~", "--", "text", "dos", "ends", "binary")
     saved = repository.ours(repository.base, SAVED[name](patch), mails=mails)
     assert saved == repository.ours(repository.base, patch, mails=mails)
 
 
-def test_line_ends_that_an_editor_lost_are_not_guessed(repository):
+def test_patch_with_line_endings_altered_by_an_editor_is_refused(repository):
     diff = repository.run("show", "--format=", "main~2", "--", "dos")  # creates the file
     diff = re.sub(rb"\r?\n", b"\r\n", diff.replace(b"/dos", b"/other"))
     with pytest.raises(Rejected, match="'other' does not give the content"):
@@ -440,7 +440,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("words", REFUSED)
-def test_a_refusal_names_the_place(repository, words):
+def test_refusal_names_where_the_patch_fails(repository, words):
     with pytest.raises(Rejected, match=words):
         repository.ours(repository.base, REFUSED[words])
 
@@ -459,7 +459,7 @@ def test_a_tree_with_odd_modes_is_rewritten_as_git_does_and_only_for_a_change(re
         odd.ours(base, DIFF + HUNK.replace(b"five", b"line 5"))
 
 
-def test_a_binary_patch_cannot_take_a_blob_by_its_id(repository):
+def test_binary_patch_whose_content_mismatches_its_blob_id_is_refused(repository):
     diff = repository.run("diff", "--binary", "main~2", "main~", "--", "binary/new")
     other = repository.oid("main:twice").encode()
     with pytest.raises(Rejected, match="does not give the content"):
@@ -467,13 +467,13 @@ def test_a_binary_patch_cannot_take_a_blob_by_its_id(repository):
 
 
 @pytest.mark.parametrize("limit", ["commits_max", "files_max", "bytes_max"])
-def test_sizes_are_bounded(repository, limit):
+def test_patch_over_the_commit_file_or_byte_limit_is_refused(repository, limit):
     mails = repository.run("format-patch", "--stdout", "-2", "main")
     with pytest.raises(LimitExceeded, match="the patch has more"):
         repository.ours(repository.base, mails, mails=True, **{limit: 1})
 
 
-def test_a_damaged_patch_gives_no_other_error_than_a_refusal(repository):
+def test_corrupted_patch_raises_only_rejected(repository):
     mails, chance = repository.run("format-patch", "--stdout", "-2", "main"), random.Random(1)
     refused = 0
     for _ in range(300):

@@ -12,7 +12,7 @@ def branches(*names):
 @pytest.mark.parametrize(
     "name", ['say-"last"', "a->b", "a<b", "a|b/c", "aux", "x/CON.txt", "com1/x", "v1./x", "a\udcff"]
 )
-def test_a_name_that_is_no_file_name_there_gets_a_warning(name):
+def test_ref_name_invalid_on_windows_or_macos_gets_a_warning(name):
     assert unportable_warning(branches(name))
     assert not unportable_warning([b"refs/notes/" + branches(name)[0]]), "clones do not fetch it"
 
@@ -28,19 +28,19 @@ def test_a_name_that_is_no_file_name_there_gets_a_warning(name):
         ("a/" * 300 + "x", "a/" * 300 + "X"),
     ],
 )
-def test_twins_get_a_warning_if_one_is_new(one, other):
+def test_case_or_unicode_variants_get_a_warning_if_one_is_new(one, other):
     assert unportable_warning(branches(one), branches(other))
     assert unportable_warning(branches(other), branches(one, other))
     assert unportable_warning(branches(one, other))
     assert not unportable_warning(branches("new"), branches(one, other))
 
 
-def test_ordinary_names_get_none():
+def test_ordinary_names_get_no_warning():
     names = branches("main", "Fix/a", "Fix/B", "auxiliary", "x.con", "v1.2", "caf\u00e9", "cafe")
     assert not unportable_warning([*names, b"refs/tags/Main"], names)
 
 
-def test_the_warning_names_both_twins():
+def test_warning_names_both_colliding_refs():
     assert unportable_warning(branches("Caf\u00e9/x"), branches("cafe\u0301/y")) == (
         "fetches on macOS or Windows can fail or mix up refs: 'refs/heads/Caf\\xe9/x' (it differs "
         "from 'refs/heads/cafe\\u0301/y' in case or Unicode normalization); rename such refs"

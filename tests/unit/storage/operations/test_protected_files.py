@@ -66,13 +66,13 @@ def test_another_spelling_of_a_mode_is_no_change(commits):
     assert found(commits, [edited, other], *moves, is_default=True) == [None] * 3
 
 
-def test_a_link_above_protected_files_cannot_become_a_file(commits):
+def test_symlink_at_a_parent_of_protected_paths_cannot_become_a_file(commits):
     base = commits.add({"ci": LINK})
     change = commits.add({"ci": b"a file"}, base)
     assert found(commits, [base], change) == [("ci", change)]
 
 
-def test_a_new_history_must_not_bring_protected_files(commits):
+def test_new_root_history_with_protected_files_is_refused(commits):
     with_files, without = commits.add(FIRST), commits.add({"code": b""})
     assert found(commits, [], with_files, without) == [(CI, with_files), None]
 
@@ -85,7 +85,7 @@ def test_tags_and_trees_are_checked(commits):
     assert found(commits, [base], *tags, *trees) == [None, (CI, change), (CI, b""), None, (CI, b"")]
 
 
-def test_a_merge_must_have_the_newer_version(commits):
+def test_merge_must_keep_the_newer_version_of_a_protected_file(commits):
     base = commits.add(FIRST)
     main = commits.add(FIRST | {CI: TOP}, base)
     topic = commits.add(FIRST | {"code": b"2"}, base)
@@ -111,7 +111,9 @@ def test_a_merge_must_have_the_newer_version(commits):
         (TOP, ("120000", END), None),
     ],
 )
-def test_two_changes_of_editors_pass_only_as_their_clean_merge(commits, ours, theirs, merged):
+def test_two_accepted_changes_may_be_combined_only_as_their_clean_merge(
+    commits, ours, theirs, merged
+):
     attributes = {".gitattributes": b"* merge=union\n"}
     base = commits.add(FIRST | attributes)
     sides = [commits.add({CI: version} | attributes, base) for version in (ours, theirs)]
@@ -123,7 +125,7 @@ def test_two_changes_of_editors_pass_only_as_their_clean_merge(commits, ours, th
         assert found(commits, sides, commits.add({CI: merged} | attributes, *sides)) == [None]
 
 
-def test_the_changes_of_three_editors_pass_as_their_clean_merge(commits):
+def test_three_accepted_changes_may_be_combined_as_their_clean_merge(commits):
     base = commits.add(FIRST)
     middle = TEXT.replace(b"line 4", b"middle")
     sides = [commits.add({CI: text}, base) for text in (TOP, END, middle)]
@@ -131,7 +133,7 @@ def test_the_changes_of_three_editors_pass_as_their_clean_merge(commits):
     assert found(commits, sides, good, bad) == [None, (CI, bad)]
 
 
-def test_an_editor_must_merge_a_large_file(commits, monkeypatch):
+def test_merge_of_a_protected_file_too_large_to_verify_is_refused(commits, monkeypatch):
     monkeypatch.setattr(protected_files, "_MERGED_BYTES_MAX", len(TEXT))
     base = commits.add(FIRST)
     sides = [commits.add({CI: text}, base) for text in (TOP, END)]
@@ -148,7 +150,7 @@ def test_a_change_to_or_from_the_empty_tree_is_found(commits):
     assert found(commits, [emptied], filled) == [(CI, filled)]
 
 
-def test_a_ref_gains_no_protected_file_by_way_of_a_tree(commits):
+def test_ref_cannot_gain_protected_files_by_pointing_to_or_from_a_tree(commits):
     base = commits.add({"code": b""})
     main = commits.add(FIRST, base)
     moves = (base, commits.tree(FIRST)), (commits.tree({"code": b""}), main)
@@ -158,7 +160,7 @@ def test_a_ref_gains_no_protected_file_by_way_of_a_tree(commits):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_any_web_of_merges_has_the_last_version_that_it_reaches(commits, seed):
+def test_random_merges_must_keep_the_newest_reachable_protected_version(commits, seed):
     """An editor switches between two versions on main, so their content says nothing of age."""
     chance, versions = random.Random(seed), (TEXT, TOP)
     main = commits.add(FIRST)
@@ -192,7 +194,7 @@ def test_a_ref_may_gain_an_accepted_change_but_not_lose_one(commits):
     assert found(commits, [main], *gains, (main, rebased), is_default=True) == [moved] * 3 + [None]
 
 
-def test_a_ref_may_lose_a_change_only_for_the_version_of_the_allowed_commit(commits):
+def test_ref_may_drop_a_protected_change_only_to_match_the_allowed_commit(commits):
     base = commits.add(FIRST)
     main = commits.add(FIRST | {CI: TOP}, base)
     editors = commits.add(FIRST | {CI: END, "ci/jobs/extra": b""}, base)
@@ -204,7 +206,7 @@ def test_a_ref_may_lose_a_change_only_for_the_version_of_the_allowed_commit(comm
     assert [bool(fault) for fault in faults] == [False, True, True, True]
 
 
-def test_a_second_entry_of_the_same_name_does_not_hide_in_a_merge(commits):
+def test_duplicate_tree_entry_cannot_hide_a_protected_change_in_a_merge(commits):
     base = commits.add(FIRST)
     sides = [commits.add({CI: TEXT, "code": code}, base) for code in (b"2", b"3")]
     folders = [commits.tree({"jobs/run": text}) for text in (TOP, TEXT)]

@@ -38,7 +38,9 @@ def tag(history: StoredHistory) -> jobs.MakeTag:
 
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
 @pytest.mark.parametrize("kind", ["files", "tag"])
-def test_both_ways_lead_to_the_same_pack(tmp_path: Path, object_format: str, kind: str) -> None:
+def test_inline_and_worker_operations_produce_the_same_pack(
+    tmp_path: Path, object_format: str, kind: str
+) -> None:
     history = StoredHistory(tmp_path / "history", 1, 8, object_format)
     store, limits = history.store, StorageLimits()
     ref, spec = b"refs/tags/v1", tag(history)
@@ -55,7 +57,7 @@ def test_both_ways_lead_to_the_same_pack(tmp_path: Path, object_format: str, kin
     assert made.pack.pack
 
 
-def test_what_is_made_is_checked_and_bounded(tmp_path: Path) -> None:
+def test_inline_operation_runs_fsck_and_obeys_size_and_read_limits(tmp_path: Path) -> None:
     history = StoredHistory(tmp_path / "history", 1, 8, "sha1")
     packs, limits = history.store.packs, StorageLimits()
     open_packs(packs)
@@ -74,7 +76,7 @@ def test_what_is_made_is_checked_and_bounded(tmp_path: Path) -> None:
         )
 
 
-def test_folders_made_on_the_way_count_as_work(tmp_path: Path) -> None:
+def test_intermediate_trees_count_against_the_work_budget(tmp_path: Path) -> None:
     """A hundred actions that moved a large folder to and fro took the event loop for seconds."""
     history = StoredHistory(tmp_path / "history", 1, 8, "sha1")
     store, limits = history.store, StorageLimits()
@@ -143,7 +145,9 @@ def test_a_folders_unchanged_files_are_not_looked_up(tmp_path: Path, place: str)
     ("entry", "problem"),
     [(("160000", b"a", bytes(20)), "nullSha1"), (("100644", b".git", None), "hasDotgit")],
 )
-def test_a_folders_flawed_entries_are_checked_again(tmp_path: Path, place, entry, problem) -> None:
+def test_invalid_existing_entries_of_an_edited_folder_fail_fsck(
+    tmp_path: Path, place, entry, problem
+) -> None:
     store = packing.PackStore(tmp_path)
     base = stored_folder(store, entry)
 

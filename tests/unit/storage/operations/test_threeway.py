@@ -102,7 +102,7 @@ def test_a_file_that_may_have_moved_to_either_of_two_copies_conflicts_at_its_old
     assert outcome(history, *sides) == {"old": "rename"}
 
 
-def test_a_rename_conflicts_if_the_other_side_may_have_deleted_the_file_and_moved_a_twin(history):
+def test_rename_conflicts_if_the_other_side_may_have_moved_an_identical_file(history):
     """git guesses here."""
     base = {"a/f": TEXT, "b/f": TEXT}
     sides = history.forked(base, {"a/f": TEXT, "new/f": TEXT}, {"new/f": TEXT})
@@ -110,7 +110,7 @@ def test_a_rename_conflicts_if_the_other_side_may_have_deleted_the_file_and_move
     assert (conflict.path, conflict.kind) == (b"b/f", "rename")
 
 
-def test_a_certain_rename_gives_no_warning_and_takes_no_resolution(history):
+def test_unambiguous_rename_gives_no_warning_and_accepts_no_resolution(history):
     sides = history.forked({"old": TEXT}, {"new": TEXT}, {"old": EARLY})
     assert "warnings" not in history.combine(merge(*sides))[1]
     with pytest.raises(InvalidArgument, match="no conflict for 'new'"):
@@ -126,7 +126,7 @@ def test_a_rebase_remembers_a_rename_after_the_two_files_have_ceased_to_be_alike
     assert history.files(tip) == {"new": edited + added}
 
 
-def test_a_folder_has_moved_once_a_rebase_has_removed_its_last_file(history):
+def test_rebase_treats_a_folder_as_moved_once_its_last_file_is_removed(history):
     stays = {"src/stays": b"s\n"}
     onto, first = history.forked({"src/f": TEXT} | stays, {"lib/f": TEXT} | stays, {"src/f": TEXT})
     second = history.commit({"src/f": EARLY, "src/new": b"n\n"}, first)
@@ -169,7 +169,7 @@ def test_only_a_number_changes_the_size_of_markers(history, value, size):
     assert b"=" * size in conflict.text.splitlines()
 
 
-def test_a_text_that_only_its_markers_make_too_large_is_not_sent(history, monkeypatch):
+def test_conflict_text_that_exceeds_the_limit_with_its_markers_is_omitted(history, monkeypatch):
     monkeypatch.setattr(threeway, "TEXT_BYTES_MAX", len(TEXT))
     sides = history.forked(*versions(TEXT, EARLY, RIVAL))
     [conflict] = history.check(merge(*sides), ALL_TEXTS).first
@@ -218,7 +218,7 @@ CROSSED = {  # the root, the two merge bases, ours, theirs, and the files or con
 
 
 @pytest.mark.parametrize("case", CROSSED)
-def test_merge_bases_that_conflict_give_the_result_of_git(history, case):
+def test_conflicting_merge_bases_give_the_same_result_as_git(history, case):
     root, one, other, ours, theirs, wanted = CROSSED[case]
     assert outcome(history, *history.crossed(root, (one, other), ours, theirs)) == wanted
 
@@ -235,33 +235,33 @@ def test_merge_bases_that_conflict_give_the_result_of_git(history, case):
         (LINKS, (LINK, b"new")),
     ],
 )
-def test_new_content_gets_the_merged_mode_and_is_a_link_only_if_no_side_has_a_file(
+def test_resolved_content_gets_the_merged_mode_and_is_a_symlink_only_if_no_side_is_a_file(
     history, files, wanted
 ):
     sides = history.forked(*versions(*files))
     assert resolve(history, sides, b"f", "content", b"new") == {"f": wanted}
 
 
-def test_a_submodule_takes_a_side_but_no_content(history):
+def test_submodule_conflict_is_resolved_by_side_but_not_by_content(history):
     sides = history.forked(*versions(*MODULES))
     assert resolve(history, sides, b"f", "theirs") == {"f": MODULES[2]}
     with pytest.raises(InvalidArgument, match="is a submodule"):
         resolve(history, sides, b"f", "content", b"new")
 
 
-def test_content_can_bring_back_a_path_that_both_sides_moved_away(history):
+def test_content_resolution_can_restore_a_path_that_both_sides_renamed(history):
     sides = history.forked({"old": TEXT}, {"a": TEXT}, {"b": TEXT})
     resolutions = [Resolution(path, "delete") for path in (b"a", b"b")]
     resolved = Resolved([*resolutions, Resolution(b"old", "content", EARLY)])
     assert history.files(history.combine(merge(*sides, resolved=resolved))[0]) == {"old": EARLY}
 
 
-def test_a_file_that_gives_way_to_a_folder_leaves_no_copy(history):
+def test_deleting_the_file_in_a_file_folder_conflict_leaves_only_the_folder(history):
     sides = history.forked({}, {"f": TEXT}, {"f/inner": EARLY})
     assert resolve(history, sides, b"f", "delete") == {"f/inner": EARLY}
 
 
-def test_large_sides_are_not_read_to_excuse_a_marker(history, monkeypatch):
+def test_marker_like_lines_in_a_large_resolution_need_allow_markers(history, monkeypatch):
     heading = b"Heading\n=======\n"
     sides = history.forked(*versions(*(heading + one for one in (TEXT, EARLY, RIVAL))))
     assert resolve(history, sides, b"f", "content", heading) == {"f": heading}

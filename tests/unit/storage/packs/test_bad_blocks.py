@@ -68,7 +68,7 @@ def test_a_bad_index_is_refused_when_it_is_opened(store):
 
 
 @pytest.mark.parametrize("write", ["commit", "thin push", "push of a known object"])
-def test_no_write_uses_what_an_open_index_misreads(store, write):
+def test_write_that_reads_through_a_corrupt_index_fails_as_damaged_pack(store, write):
     misdirect(store)
     assert store.packs.get(FIRST)[1] == BLOBS[-1]
     writer = PackWriter()
@@ -98,7 +98,7 @@ def test_a_bad_block_kills_only_its_first_reader(store, read):
     assert store.packs.get(object_id(BLOB, BLOBS[1]))[1] == BLOBS[1]
 
 
-def test_no_damage_is_copied_into_a_bundle_or_a_push(tmp_path):
+def test_building_a_pack_from_damaged_data_fails(tmp_path):
     store, writer, blob = PackStore(tmp_path), PackWriter(), os.urandom(700_000)
     writer.whole(BLOB, blob)
     store.add(writer.finish())

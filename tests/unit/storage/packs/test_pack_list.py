@@ -41,9 +41,7 @@ def opened(store: PackStore, cache: PackCache, digests: list[bytes]) -> PackSet:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_worker_finds_exactly_the_objects_of_the_revision_that_it_is_asked_about(
-    stored, seed: int
-) -> None:
+def test_worker_sees_exactly_the_objects_of_the_requested_pack_list(stored, seed: int) -> None:
     store, contents = stored
     chance, cache = random.Random(seed), PackCache(8, holds_last=True)
     in_pool: PackLists = {}
@@ -77,7 +75,7 @@ def test_a_worker_finds_exactly_the_objects_of_the_revision_that_it_is_asked_abo
                     assert packs.get(blob(number)) == (BLOB, b"%d" % number)
 
 
-def test_lookups_probe_no_small_pack_and_a_revision_opens_only_its_new_pack(
+def test_lookups_skip_small_packs_and_a_new_pack_list_opens_only_its_new_pack(
     stored, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, _ = stored
@@ -109,7 +107,7 @@ def test_a_worker_keeps_the_packs_of_a_large_repository_only_until_it_serves_ano
     assert cache.open_packs == 8
 
 
-def test_a_set_lets_go_of_a_removed_pack_of_a_later_revision(tmp_path: Path) -> None:
+def test_pack_set_releases_a_deleted_pack_of_a_later_pack_list(tmp_path: Path) -> None:
     store = PackStore(tmp_path)
     for number in range(2):
         pack = PackWriter()
@@ -133,7 +131,7 @@ def test_a_worker_remembers_a_bounded_number_of_lists(stored) -> None:
     assert len(known) <= 16
 
 
-def test_an_order_that_counts_on_unknown_packs_is_refused(stored) -> None:
+def test_job_header_that_refers_to_unknown_packs_is_refused(stored) -> None:
     repository = stored[0].description()
     slot = JobHeader.of(UnknownJob(), repository).slot
     with pytest.raises(ValueError, match="known packs"):

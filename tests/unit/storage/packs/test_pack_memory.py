@@ -60,7 +60,7 @@ def with_long_budget(function):
 @pytest.mark.parametrize(
     "shape", [(30, 1, 1), (3, 400, 1), (2, 1000, 2), (1, 3000, 1), (2, 100, 50)], ids=str
 )
-def test_the_count_is_close_to_the_real_memory(tmp_path, shape):
+def test_estimated_memory_is_close_to_measured_memory(tmp_path, shape):
     store = history(tmp_path, *shape)
     read_everything(store.packs)  # writes the derived files
 
@@ -76,7 +76,7 @@ def test_the_count_is_close_to_the_real_memory(tmp_path, shape):
 
 
 @pytest.mark.parametrize("holds_last", [False, True])
-def test_a_cache_closes_packs_that_keep_too_much(tmp_path, holds_last):
+def test_cache_closes_packs_when_over_its_memory_limit(tmp_path, holds_last):
     stores = [history(tmp_path / str(number), 1, 200) for number in range(20)]
     cache = PackCache(kept_bytes_max=400_000, holds_last=holds_last)
 
@@ -86,7 +86,7 @@ def test_a_cache_closes_packs_that_keep_too_much(tmp_path, holds_last):
     assert 2 <= cache.open_packs <= 4
 
 
-def test_a_worker_keeps_its_last_repository_whatever_it_takes(tmp_path):
+def test_worker_keeps_its_last_repository_open_even_over_the_memory_limit(tmp_path):
     store, cache = history(tmp_path, 3, 200), PackCache(kept_bytes_max=1000, holds_last=True)
 
     read_everything(store.description().open(cache))
@@ -109,7 +109,7 @@ def generations(store):
     return [one.generation - one.date for one in commits]
 
 
-def test_small_packs_of_octopus_merges_get_files_one_by_one(octopuses, monkeypatch):
+def test_each_small_pack_of_octopus_merges_gets_a_commit_graph_file(octopuses, monkeypatch):
     objects = octopuses.description().open(PackCache())
 
     graphs = with_long_budget(lambda: commit_graphs(objects))
@@ -119,7 +119,7 @@ def test_small_packs_of_octopus_merges_get_files_one_by_one(octopuses, monkeypat
     assert generations(octopuses) == list(range(750))
 
 
-def test_a_pack_gets_no_file_before_the_packs_of_its_parents_are_read(octopuses):
+def test_generations_are_right_when_packs_are_read_children_first(octopuses):
     octopuses.digests.reverse()
     assert generations(octopuses) == list(range(750))
 
@@ -138,7 +138,7 @@ def test_only_workers_parse_a_long_history(tmp_path, monkeypatch, graph_objects_
     assert generations(store) == list(range(300))
 
 
-def test_a_cache_of_commits_counts_their_parents(octopuses):
+def test_commit_cache_memory_estimate_includes_parents(octopuses):
     cache = CommitCache()
     reader = CommitReader(octopuses.description().open(PackCache()), cache)
     reader.get(octopuses.commits[0])

@@ -135,7 +135,7 @@ def test_ref_deltas_are_resolved_within_their_pack(tmp_path: Path) -> None:
     assert located[0].header(located[1]).base_oid == object_id(BLOB, base)
 
 
-def test_only_the_given_packs_exist(tmp_path: Path) -> None:
+def test_pack_set_contains_only_objects_of_its_own_packs(tmp_path: Path) -> None:
     store = PackStore(tmp_path)
     oids = []
     for content in (b"one", b"two"):
@@ -155,7 +155,7 @@ def test_only_the_given_packs_exist(tmp_path: Path) -> None:
     st.lists(st.sets(st.integers(0, 12), min_size=1, max_size=4), min_size=2, max_size=9),
     st.randoms(use_true_random=False),
 )
-def test_a_set_has_its_own_packs_objects_however_many_sets_came_since(
+def test_older_pack_set_is_unaffected_by_newer_pack_sets(
     pushes: list[set[int]], chance: random.Random
 ) -> None:
     """Sets that follow one another share the table of their small packs."""
@@ -177,7 +177,7 @@ def test_a_set_has_its_own_packs_objects_however_many_sets_came_since(
             assert all(packs.get(object_id(BLOB, b"%d" % n)) == (BLOB, b"%d" % n) for n in found)
 
 
-def test_a_description_travels_as_json(tmp_path: Path) -> None:
+def test_pack_set_description_round_trips_through_json(tmp_path: Path) -> None:
     store = PackStore(tmp_path)
     pack = PackWriter()
     pack.whole(BLOB, b"x")
@@ -191,7 +191,7 @@ def test_a_description_travels_as_json(tmp_path: Path) -> None:
             decode(encode({k: v for k, v in fields.items() if k != key}), PackSetDescription)
 
 
-def test_the_cache_closes_what_nobody_uses_and_nothing_else(tmp_path: Path) -> None:
+def test_cache_closes_only_unused_packs(tmp_path: Path) -> None:
     store = PackStore(tmp_path)
     store.cache = PackCache(max_open_packs=3)
     for number in range(8):
@@ -207,7 +207,7 @@ def test_the_cache_closes_what_nobody_uses_and_nothing_else(tmp_path: Path) -> N
     assert store.cache.open_packs == 3
 
 
-def test_a_set_outlives_the_files(tmp_path: Path) -> None:
+def test_open_pack_set_stays_readable_after_its_files_are_deleted(tmp_path: Path) -> None:
     store = PackStore(tmp_path)
     content = bytes(range(256)) * 400
     pack = PackWriter()
@@ -221,7 +221,7 @@ def test_a_set_outlives_the_files(tmp_path: Path) -> None:
     assert packs.get(object_id(BLOB, content)) == (BLOB, content)
 
 
-def test_the_cache_lets_go_of_packs_that_were_removed(tmp_path: Path) -> None:
+def test_cache_releases_deleted_packs(tmp_path: Path) -> None:
     """Their space on the disk is free only when nobody has them open."""
     store = PackStore(tmp_path)
     digests = []
@@ -309,7 +309,7 @@ def test_a_pack_cut_to_less_than_a_trailer_is_reported_as_damaged(tmp_path: Path
         report.assert_called_once()
 
 
-def test_many_threads_read_one_set(tmp_path: Path) -> None:
+def test_concurrent_threads_read_one_pack_set_correctly(tmp_path: Path) -> None:
     source = random_repository(tmp_path / "source", 3, 40)
     store = PackStore(tmp_path / "data")
     store.add(git_bytes("pack-objects", "--all", "--stdout", "--delta-base-offset", cwd=source))
@@ -327,7 +327,7 @@ def test_many_threads_read_one_set(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 20), st.integers(0, 300)), max_size=60))
-def test_the_object_cache_keeps_its_bound(puts: list[tuple[int, int]]) -> None:
+def test_object_cache_stays_within_its_size_limit(puts: list[tuple[int, int]]) -> None:
     cache = ObjectCache(1000)
     contents = {key: bytes(size) for key, size in reversed(puts)}
     for key, _ in puts:
@@ -373,7 +373,7 @@ def test_the_index_is_what_git_writes(tmp_path: Path) -> None:
     index.close()
 
 
-def test_an_object_that_exceeds_the_cache_goes_with_the_next_cleanup():
+def test_object_larger_than_the_cache_is_evicted_at_the_next_cleanup():
     cache = PackCache(cache_bytes_max=1000)
     for size, stays in ((500, True), (2000, False)):
         cache._objects.put((1, size), 3, bytes(size))

@@ -41,7 +41,7 @@ def oid_of(content: bytes) -> bytes:
     return ObjectFormat.SHA1.object_id(b"blob", content)
 
 
-def test_only_the_thread_that_asked_is_limited() -> None:
+def test_budget_limits_only_the_calling_thread() -> None:
     def elsewhere() -> None:
         seen.append(is_on_event_loop())
         charge(1 << 40)
@@ -60,7 +60,7 @@ def test_only_the_thread_that_asked_is_limited() -> None:
     elsewhere()
 
 
-def test_what_has_to_be_opened_first_is_left_to_a_thread(objects: PackSet) -> None:
+def test_read_that_must_open_a_file_is_left_to_a_thread(objects: PackSet) -> None:
     with pytest.raises(TooMuchWork):
         run_with_budget(lambda: objects.get(oid_of(SMALL)), ReadBudget(10, 1 << 20))
     with pytest.raises(TooMuchWork):

@@ -55,12 +55,12 @@ def with_workers(packs, read):
 
 
 @pytest.mark.parametrize("content", OIDS, ids=["whole", "delta", "small delta", "grown"])
-def test_a_caller_without_a_budget_is_refused_too(packs, content):
+def test_large_object_is_refused_even_without_a_budget(packs, content):
     with pytest.raises(ObjectTooLarge):
         packs.get(OIDS[content])
 
 
-def test_a_walk_without_a_budget_ends(packs):
+def test_walk_without_a_budget_stops_at_the_default_limit(packs):
     history = History(packs)
     with pytest.raises(TooMuchWork):  # noqa: PT012
         for _ in range(10 * read_budget.SHORT_READ.steps):
@@ -68,7 +68,7 @@ def test_a_walk_without_a_budget_ends(packs):
 
 
 @pytest.mark.parametrize(("content", "jobs"), [(LARGE, 0), (EDITED, 1), (SMALL, 1), (GROWN, 1)])
-def test_only_the_start_of_a_delta_needs_a_worker(packs, content, jobs):
+def test_reading_an_objects_prefix_needs_a_worker_only_for_deltas(packs, content, jobs):
     found = with_workers(packs, lambda: start_of(packs, OIDS[content], 10))
     assert found == ((BLOB, content[:10]), jobs)
 
@@ -81,7 +81,7 @@ def test_a_worker_returns_a_whole_object_only_if_it_is_small(packs):
 
 @pytest.mark.parametrize("size", [1, 999, 1000, 1001, 200_000])
 @pytest.mark.parametrize("make", [bytes, random.Random(0).randbytes], ids=["zeros", "random"])
-def test_the_last_piece_comes_only_from_a_sound_stream(size, make):
+def test_corrupt_zlib_stream_fails_before_its_last_chunk_is_returned(size, make):
     content = make(size)
     stream = zlib.compress(content)
     pieces = list(inflate_in_pieces(b"ab" + stream + b"next", 2, size, 1000))
@@ -107,7 +107,7 @@ def test_a_worker_finds_the_entries_that_parsing_finds(others):
     assert found == [by_name.get(name) for name in names]
 
 
-def test_too_many_parents_are_refused_and_never_left_out(monkeypatch):
+def test_commit_with_too_many_parents_is_refused_not_truncated(monkeypatch):
     monkeypatch.setattr(commit_graph, "_PARENTS_MAX", 2)
     job, parents = ParseCommit(b"\1" * 20), [bytes([n]) * 20 for n in range(3)]
     assert list(job.of(COMMIT, packing.commit(job.oid, parents[:2])).parents) == parents[:2]
@@ -115,7 +115,7 @@ def test_too_many_parents_are_refused_and_never_left_out(monkeypatch):
         job.of(COMMIT, packing.commit(job.oid, parents))
 
 
-def test_a_result_may_grow_only_with_its_request():
+def test_result_size_limit_grows_with_the_request_size():
     job = ParseCommit(b"")
     job.check_result(2 * RESULT_BYTES_MAX, request_bytes=RESULT_BYTES_MAX)
     with pytest.raises(LimitExceeded):

@@ -95,7 +95,7 @@ def derive(objects):
     write_pack_changes(objects, objects.packs[0])
 
 
-def test_a_new_fork_opens_and_parses_nothing_again(source):
+def test_new_fork_reuses_the_open_packs_and_caches_of_its_source(source):
     assert try_load_graphs(source.packs)
     blob = source.packs.get(FIRST_BLOB)[1]
     tip = CommitReader(source.packs).get(source.commits[-1])
@@ -127,7 +127,7 @@ def test_a_fork_sees_only_its_own_objects(source):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_fork_that_lacks_parents_changes_no_generation_of_its_source(source, order):
+def test_fork_with_missing_parents_does_not_alter_its_sources_generation_numbers(source, order):
     partial = fork_of(source, "partial")
     del partial.digests[:3]
     for store in [partial, source][::order]:
@@ -154,7 +154,7 @@ def test_all_forks_forget_a_damaged_pack_once_it_is_healed(source):
         assert entry_types.entry_types(objects, objects.packs[0])[0] == BLOB
 
 
-def test_a_bad_read_enters_no_forks_derived_files_and_no_later_fork(source, with_derived_files):
+def test_corrupt_read_affects_neither_derived_files_nor_later_forks(source, with_derived_files):
     source.layout.suspects.mkdir(parents=True)  # or the first report would expire all open files
     set_first_type(source, TREE)
     assert source.packs.get(FIRST_BLOB)[0] == TREE
@@ -168,7 +168,7 @@ def test_a_bad_read_enters_no_forks_derived_files_and_no_later_fork(source, with
     assert fork_of(source, "later").packs.get(FIRST_BLOB)[0] == BLOB
 
 
-def test_an_equal_digest_alone_shares_nothing(source):
+def test_packs_with_equal_digests_but_different_files_share_no_cache(source):
     copied, evicted = fork_of(source, "copied"), fork_of(source, "evicted")
     for store in (copied, evicted):
         first_pack(store).unlink()
@@ -200,7 +200,7 @@ def test_forks_share_derived_files_until_one_is_found_damaged(source, with_deriv
         assert CommitReader(store.packs).get(source.commits[0]) == expected
 
 
-def test_a_fork_that_is_older_than_the_derived_files_gets_its_own(source, with_derived_files):
+def test_fork_created_before_the_derived_files_builds_its_own(source, with_derived_files):
     fork = fork_of(source, "fork")
     derive(source.description().open(PackCache()))
     assert try_load_graphs(source.packs)

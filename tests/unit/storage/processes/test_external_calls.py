@@ -24,7 +24,7 @@ def _stalls_at_once(monkeypatch):
     monkeypatch.setattr(external_calls, "_remembered_until", {})
 
 
-async def test_callers_share_a_hung_call_which_is_named_until_it_returns():
+async def test_callers_share_one_hung_call_which_is_reported_until_it_returns():
     answers, runs = threading.Event(), []
 
     def read():

@@ -40,7 +40,7 @@ def start(folder, stderr, form="text", exit_wait_s=PATIENCE_S):
 
 
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_every_line_arrives_in_order_or_is_counted(tmp_path, form):
+def test_every_line_arrives_in_order_or_is_counted_as_dropped(tmp_path, form):
     with start(tmp_path, subprocess.PIPE, form) as process:
         assert process.stdout.readline() == "served\n"
         text = process.stderr.read()
@@ -62,7 +62,7 @@ def test_a_reader_that_returns_after_the_exit_gets_the_last_messages(tmp_path, k
         assert re.search(r"a child crashed\n.*the last message\n", reader.read(), re.DOTALL)
 
 
-def test_a_reader_that_has_gone_stops_nothing(tmp_path):
+def test_closed_log_reader_does_not_stop_the_node(tmp_path):
     with start(tmp_path, subprocess.PIPE) as process:
         process.stderr.close()
         assert process.wait(PATIENCE_S) == 0
@@ -93,7 +93,7 @@ with log_relay.relayed_stderr(pathlib.Path.cwd()):
 """
 
 
-def test_a_stopped_supervisor_blocks_no_child_and_learns_what_was_dropped():
+def test_stopped_supervisor_blocks_no_child_and_dropped_lines_are_counted():
     argv = [sys.executable, "-c", PARENT, CHILD_OF_STOPPED]
     ended = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=PATIENCE_S)
     dropped = sum(map(int, re.findall(r"log lines dropped.*lines=(\d+)", ended.stderr)))

@@ -63,7 +63,7 @@ def test_no_control_character_of_a_client_reaches_the_log(written: io.StringIO) 
     assert json.loads(value) == HOSTILE, "nothing is lost"
 
 
-def test_an_object_a_line_has_the_same_keys_each_time(written: io.StringIO) -> None:
+def test_json_log_line_has_fixed_leading_keys(written: io.StringIO) -> None:
     configure(written, form="json")
     log = logging.getLogger("quorepo.a")
     log.warning("a member came", extra=fields(node="n4", count=3, digest=b"\1\2", text=HOSTILE))
@@ -85,7 +85,7 @@ def test_an_object_a_line_has_the_same_keys_each_time(written: io.StringIO) -> N
         ("error", ["error"], ["error"], "error"),
     ],
 )
-def test_a_level_leaves_out_what_is_below_it(
+def test_log_level_filters_out_lower_levels(
     written: io.StringIO, level: LogLevel, ours: list[str], theirs: list[str], workers: str
 ) -> None:
     """Libraries are heard from `info` on: below they may tell what a request holds."""
@@ -99,7 +99,7 @@ def test_a_level_leaves_out_what_is_below_it(
     assert level_of_workers() == workers
 
 
-def test_a_line_names_the_request_that_its_task_works_for(written: io.StringIO) -> None:
+def test_log_line_carries_the_request_id_of_its_task(written: io.StringIO) -> None:
     log = logging.getLogger("quorepo.a")
     token = set_logged_request(LoggedRequest(bytes(range(16))))
     log.info("within")
@@ -112,7 +112,7 @@ def test_a_line_names_the_request_that_its_task_works_for(written: io.StringIO) 
     assert "request=" not in after
 
 
-def test_what_a_worker_says_stands_for_no_line_of_its_parent(written: io.StringIO) -> None:
+def test_worker_output_cannot_forge_a_log_line_of_its_parent(written: io.StringIO) -> None:
     log = logging.getLogger("quorepo.a")
     own = "time=2026-01-01T00:00:00.000Z level=error process=worker msg=change"
     log_child_line(log, "worker", own, pid=7)
@@ -124,7 +124,7 @@ def test_what_a_worker_says_stands_for_no_line_of_its_parent(written: io.StringI
 
 
 @pytest.mark.parametrize(("error", "is_bug"), [(cygrpc.ExecuteBatchError, False), (KeyError, True)])
-async def test_a_caller_that_dies_during_an_answer_is_no_bug(written, error, is_bug):
+async def test_caller_that_dies_mid_response_is_not_logged_as_a_bug(written, error, is_bug):
     async def answer(_request, _context):
         raise error  # a write raises the first one, if gRPC has not yet noticed the caller's end
 

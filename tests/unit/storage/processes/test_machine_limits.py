@@ -30,7 +30,9 @@ V1 = "4:memory:/docker/abc\n2:cpu,cpuacct:/docker/abc\n0::/\n"
         ("", {}, 64, None),
     ],
 )
-def test_the_lowest_limit_counts(tmp_path, monkeypatch, membership, files, cores, memory):
+def test_lowest_cgroup_or_machine_limit_applies(
+    tmp_path, monkeypatch, membership, files, cores, memory
+):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
     files = {f"sys/fs/cgroup/{name}": f"{text}\n" for name, text in files.items()}
     for name, text in (files | {"proc/self/cgroup": membership}).items():
@@ -58,7 +60,7 @@ def test_the_page_cache_counts_as_free(tmp_path, membership, limit, stat):
     assert not MemoryLimits(2**30, tmp_path)  # an explicit setting wins
 
 
-def test_a_changed_limit_counts_at_once_and_throttled_neighbours_do_not(tmp_path):
+def test_changed_memory_limit_applies_at_once_and_sibling_usage_is_ignored(tmp_path):
     own, shared = tmp_path / "proc/self/cgroup", tmp_path / "sys/fs/cgroup/slice"
     files = {own: "0::/slice/node\n", shared / "node/memory.stat": "anon 7"}
     files |= {shared / "memory.high": f"{2**29}\n", shared / "memory.stat": f"anon {2**29}"}

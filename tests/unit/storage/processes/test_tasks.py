@@ -7,7 +7,7 @@ from quorepo.storage.errors import Rejected
 from quorepo.storage.processes.tasks import log_failure, shielded
 
 
-async def test_a_refusal_after_the_caller_has_left_is_no_error(caplog):
+async def test_rejection_after_the_caller_left_is_not_logged_as_an_error(caplog):
     caplog.set_level(logging.INFO)
     work = asyncio.get_running_loop().create_future()
     log_failure(work, "commit")

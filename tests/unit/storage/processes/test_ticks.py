@@ -8,7 +8,7 @@ from quorepo.storage.processes.ticks import tick_pause_s
 
 
 @pytest.mark.parametrize("error_s", [-0.001, 0.0, 0.004], ids=["early", "exact", "late"])
-def test_tasks_that_start_apart_soon_share_their_wakeups(error_s):
+def test_periodic_tasks_started_apart_align_their_wakeups(error_s):
     wakeups = set()
     for number, interval_s in enumerate([0.25, 0.5, 0.5, 0.5, 1.0, 1.0, 2.0, 5.0]):
         now_s = 0.137 * number
@@ -20,6 +20,6 @@ def test_tasks_that_start_apart_soon_share_their_wakeups(error_s):
 
 
 @pytest.mark.parametrize("interval_s", [0.0, 0.001, 0.2, 0.3, 1.5, 3600.0, math.inf])
-def test_a_pause_is_hardly_shorter_than_its_interval_and_not_longer(interval_s):
+def test_pause_is_between_seven_eighths_of_the_interval_and_the_interval(interval_s):
     for now_ms in range(2000):
         assert interval_s * 7 / 8 <= tick_pause_s(now_ms / 1000, interval_s) <= interval_s + 0.0021

@@ -94,7 +94,7 @@ def test_entries_that_trees_share_are_parsed_once(bare, monkeypatch):
     assert len(parsed) < 2 * FILES
 
 
-def test_a_file_that_only_one_version_of_a_tree_names_is_missed(bare):
+def test_missing_blob_in_only_one_version_of_a_tree_is_reported(bare):
     there = "100644", bare.add(BLOB, b"there")
     tip = bare.history([there, ("100644", bare.absent), ("100755", there[1])])
     assert bare.fault(tip) == f"object {bare.absent.hex()} of main is missing"
@@ -108,7 +108,7 @@ def test_a_missing_tip_or_parent_is_reported(bare):
     assert bare.fault(bare.absent) == f"object {bare.absent.hex()} of main is missing"
 
 
-def test_an_object_with_the_bytes_of_another_is_unreadable(bare):
+def test_object_whose_content_does_not_match_its_id_is_unreadable(bare):
     bare.offsets[bare.absent] = bare.writer.whole(BLOB, b"other")
     assert "is unreadable" in bare.fault(bare.history([("100644", bare.absent)]))
 
@@ -125,12 +125,12 @@ def test_a_malformed_tree_is_unreadable(bare):
     assert "is unreadable" in bare.fault(tip)
 
 
-def test_an_index_in_which_a_search_fails_is_reported(bare):
+def test_unsorted_index_is_reported_as_a_missing_object(bare):
     tip = bare.history([("100644", bare.add(BLOB, b"a"))])
     assert "is missing" in bare.fault(tip, is_sorted=False)
 
 
-def test_faults_that_no_ref_reaches_do_not_count(bare):
+def test_damage_in_unreachable_objects_is_ignored(bare):
     bare.add(COMMIT, commit(bare.absent))
     bare.offsets[bare.absent] = bare.writer.whole(BLOB, b"other")
     assert bare.fault(bare.history([("100644", bare.add(BLOB, b"a"))])) == ""

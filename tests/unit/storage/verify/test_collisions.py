@@ -66,7 +66,7 @@ def test_ordinary_objects_keep_their_ids(library, object_format):
 
 
 @pytest.mark.usefixtures("detects")
-def test_a_pushed_attack_is_refused(tmp_path):
+def test_pushed_sha1_collision_attack_is_refused(tmp_path):
     store, writer = PackStore(tmp_path), PackWriter()
     writer.whole(BLOB, b"harmless")
     writer.whole(BLOB, MARKED)
@@ -76,7 +76,7 @@ def test_a_pushed_attack_is_refused(tmp_path):
 
 
 @pytest.mark.usefixtures("detects")
-def test_a_stored_attack_stays_readable_but_no_new_commit_takes_it(tmp_path):
+def test_stored_collision_blob_is_readable_but_refused_in_new_commits(tmp_path):
     store, writer = PackStore(tmp_path), PackWriter()
     writer.whole(BLOB, MARKED)
     with pytest.MonkeyPatch.context() as before:

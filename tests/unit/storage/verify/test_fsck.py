@@ -166,7 +166,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("type_num", "content"), CASES)
-def test_the_verdict_is_gits(type_num: int, content: bytes, empty_repository: Path) -> None:
+def test_fsck_verdict_matches_git(type_num: int, content: bytes, empty_repository: Path) -> None:
     accepted, message = git_message(empty_repository, type_num, content)
     ours = our_message(type_num, content)
     if accepted:
@@ -193,7 +193,7 @@ PIECES = [b"\n", b" ", b"\0", b"<", b">", b"0", b"7", b"-", b".git", b"author ",
     removed=st.integers(0, 25),
     inserted=st.lists(st.sampled_from(PIECES), max_size=2).map(b"".join),
 )
-def test_a_damaged_object_gets_gits_verdict(
+def test_fsck_verdict_on_damaged_objects_matches_git(
     empty_repository: Path,
     valid: tuple[int, bytes],
     position: float,
@@ -215,7 +215,7 @@ def test_a_damaged_object_gets_gits_verdict(
 
 
 @pytest.mark.parametrize("content", STRICTER.values(), ids=STRICTER.keys())
-def test_what_newer_git_refuses_is_refused(content: bytes) -> None:
+def test_dates_refused_by_newer_git_are_refused(content: bytes) -> None:
     assert our_message(COMMIT, content) == "badDate"
 
 
@@ -244,7 +244,7 @@ def test_everything_an_object_refers_to_is_reported_with_its_type() -> None:
     assert seen == set(zip(oids, types, strict=True))
 
 
-def test_a_trusted_tree_vouches_for_its_entries_only() -> None:
+def test_only_entries_of_a_trusted_tree_skip_the_check() -> None:
     seen: list[bytes] = []
     fsck = Fsck(FsckPolicy(), ObjectFormat.SHA1, lambda oid, _: seen.append(oid))
     fsck.trust_tree(OID, tree(("100644", b"a", OID), ("40000", b"b", OID)))
@@ -303,7 +303,7 @@ def test_warnings_are_kept_for_the_client() -> None:
     assert fsck.warnings == [f"object {OID.hex()}: badFilemode: contains bad file modes"]
 
 
-def test_a_repeated_warning_leaves_space_for_others() -> None:
+def test_repeated_warning_is_reported_once_per_object() -> None:
     fsck = Fsck(FsckPolicy(), ObjectFormat.SHA1, lambda oid, type_num: None)
     old = tree(*(("100664", b"%02d" % number, OID) for number in range(30)))
     oids = [b"a" * 20, b"b" * 20]

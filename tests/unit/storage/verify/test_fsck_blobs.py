@@ -85,20 +85,20 @@ def test_a_malformed_url_is_only_a_warning(is_malformed: bool, urls: bytes) -> N
 
 
 @pytest.mark.parametrize("name", [b"..", b"../a", b"a/../b", b"a\\\\..", b"a/..", b""])
-def test_a_name_that_leaves_the_folder_is_found(name: bytes) -> None:
+def test_submodule_name_with_path_traversal_is_reported(name: bytes) -> None:
     assert ids(module(name, path=b"x")) == ["gitmodulesName"]
 
 
-def test_options_and_commands_are_found() -> None:
+def test_option_like_path_and_update_command_are_reported() -> None:
     assert ids(module(path=b"-x")) == ["gitmodulesPath"]
     assert ids(module(update=b"!rm -rf /")) == ["gitmodulesUpdate"]
 
 
-def test_what_stands_before_a_syntax_error_counts() -> None:
+def test_entries_before_a_syntax_error_are_still_checked() -> None:
     assert ids(module(path=b"-x") + b"[broken") == ["gitmodulesPath", "gitmodulesParse"]
 
 
-def test_disguises_do_not_help() -> None:
+def test_obfuscated_gitmodules_entries_are_still_reported() -> None:
     assert ids(b'\xef\xbb\xbf[SubModule "a"] URL = "-x"\r\n') == ["gitmodulesUrl"]
     assert ids(b'[submodule "a"]\n url = "-\\\nx" # comment') == ["gitmodulesUrl"]
     assert ids(b"[submodule.a]\n url = -x") == ["gitmodulesUrl"]
@@ -106,7 +106,7 @@ def test_disguises_do_not_help() -> None:
     assert ids(b'[submodule "a"]\n url = ./%0a\0harmless') == ["gitmodulesUrl"]
 
 
-def test_sizes_are_limited() -> None:
+def test_oversized_gitmodules_and_long_gitattributes_lines_are_reported() -> None:
     assert ids(b"#" * (1 << 20) + b"\n") == ["gitmodulesLarge"]
     assert [i for i, _ in gitattributes_problems(b"* text\n")] == []
     assert [i for i, _ in gitattributes_problems(b"a" * 2048)] == ["gitattributesLineLength"]

@@ -84,24 +84,24 @@ def written(*objects: tuple[int, bytes]) -> bytes:
 # ---- the frame
 
 
-def test_no_pack_at_all(store: PackStore) -> None:
+def test_non_pack_data_is_refused(store: PackStore) -> None:
     for garbage in (b"", b"PACK", b"hello world, this is no pack", b"PACK" + bytes(28)):
         assert isinstance(refused(store, garbage), CorruptPack)
 
 
-def test_every_cut_of_a_pack(store: PackStore) -> None:
+def test_pack_truncated_at_any_byte_is_refused(store: PackStore) -> None:
     pack = written((BLOB, b"some content"), (BLOB, b"other content"))
     for size in range(len(pack)):
         assert isinstance(refused(store, pack[:size]), CorruptPack)
 
 
-def test_cut_but_sealed_again(store: PackStore) -> None:
+def test_truncated_pack_with_a_valid_checksum_is_refused(store: PackStore) -> None:
     pack = written((BLOB, b"some content"), (BLOB, b"other content"))
     for size in range(12, len(pack) - 20):
         assert isinstance(refused(store, seal(pack[:size])), CorruptPack)
 
 
-def test_a_flipped_bit_anywhere(store: PackStore) -> None:
+def test_flipped_bit_at_any_position_is_refused(store: PackStore) -> None:
     pack = written((BLOB, b"some content"), (TREE, tree(("100644", b"a", BLOB_A))))
     for position in range(len(pack)):
         damaged = bytearray(pack)
@@ -110,36 +110,36 @@ def test_a_flipped_bit_anywhere(store: PackStore) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, 999])
-def test_a_count_that_lies(store: PackStore, count: int) -> None:
+def test_wrong_object_count_is_refused(store: PackStore, count: int) -> None:
     writer = PackWriter()
     writer.whole(BLOB, b"x")
     writer.whole(BLOB, b"y")
     assert isinstance(refused(store, writer.finish(count=count)), CorruptPack)
 
 
-def test_junk_behind_the_objects(store: PackStore) -> None:
+def test_trailing_junk_is_refused(store: PackStore) -> None:
     pack = written((BLOB, b"x"))
     assert "junk" in refused(store, seal(pack[:-20] + b"junk")).message
 
 
 @pytest.mark.parametrize("version", [0, 1, 4, 0x02000000])
-def test_an_unknown_version(store: PackStore, version: int) -> None:
+def test_unknown_pack_version_is_refused(store: PackStore, version: int) -> None:
     body = b"PACK" + version.to_bytes(4, "big") + written((BLOB, b"x"))[8:-20]
     assert "version" in refused(store, seal(body)).message
 
 
-def test_another_object_format(store: PackStore) -> None:
+def test_pack_in_another_object_format_is_refused(store: PackStore) -> None:
     writer = PackWriter(ObjectFormat.SHA256)
     writer.whole(BLOB, b"x")
     assert isinstance(refused(store, writer.finish()), CorruptPack)
 
 
 @pytest.mark.parametrize("type_num", [0, 5])
-def test_a_type_that_does_not_exist(store: PackStore, type_num: int) -> None:
+def test_unknown_object_type_is_refused(store: PackStore, type_num: int) -> None:
     assert "unknown object type" in refused(store, written((type_num, b"x"))).message
 
 
-def test_a_header_that_never_ends(store: PackStore) -> None:
+def test_overlong_object_header_is_refused(store: PackStore) -> None:
     writer = PackWriter()
     writer.raw(b"\xb0" + b"\xff" * 40 + b"\x01" + zlib.compress(b""))
     assert isinstance(refused(store, writer.finish()), CorruptPack)
@@ -161,11 +161,11 @@ def limited(store: PackStore, pack: bytes, key: str, limits: StorageLimits = LIM
     assert peak_bytes < 64 * MIB
 
 
-def test_a_pack_of_too_many_bytes(store: PackStore) -> None:
+def test_pack_over_the_byte_limit_is_refused(store: PackStore) -> None:
     limited(store, written((BLOB, random.Random(1).randbytes(4 * MIB))), "push_bytes_max")
 
 
-def test_a_pack_of_too_many_objects(store: PackStore) -> None:
+def test_pack_over_the_object_limit_is_refused(store: PackStore) -> None:
     limited(store, written(*((BLOB, b"%d" % number) for number in range(1001))), "push_objects_max")
 
 
@@ -173,13 +173,13 @@ def test_a_count_too_high_is_refused_before_anything_is_read(store: PackStore) -
     limited(store, PackWriter().finish(count=0xFFFFFFFF), "push_objects_max")
 
 
-def test_an_object_that_declares_too_much(store: PackStore) -> None:
+def test_object_with_an_oversized_declared_size_is_refused(store: PackStore) -> None:
     writer = PackWriter()
     writer.whole(BLOB, b"x", declared_size=1 << 40)
     limited(store, writer.finish(), "object_bytes_max")
 
 
-def test_a_bomb_within_the_object_limit(store: PackStore) -> None:
+def test_zlib_bomb_within_the_object_size_limit_is_refused(store: PackStore) -> None:
     # A megabyte on the wire that inflates to a gigabyte.
     writer = PackWriter()
     for number in range(8):
@@ -189,7 +189,7 @@ def test_a_bomb_within_the_object_limit(store: PackStore) -> None:
     limited(store, pack, "push_inflated_bytes_max")
 
 
-def test_a_stream_that_inflates_beyond_its_size(store: PackStore) -> None:
+def test_stream_longer_than_declared_is_refused_with_bounded_memory(store: PackStore) -> None:
     writer = PackWriter()
     writer.whole(BLOB, bytes(64 * MIB), declared_size=10)
     tracemalloc.start()
@@ -202,13 +202,13 @@ def test_a_stream_that_inflates_beyond_its_size(store: PackStore) -> None:
     assert peak_bytes < 8 * MIB
 
 
-def test_a_stream_that_is_shorter_than_declared(store: PackStore) -> None:
+def test_stream_shorter_than_declared_is_refused(store: PackStore) -> None:
     writer = PackWriter()
     writer.whole(BLOB, b"x" * 10, declared_size=11)
     assert isinstance(refused(store, writer.finish()), CorruptPack)
 
 
-def test_a_delta_bomb(store: PackStore) -> None:
+def test_delta_bomb_is_refused(store: PackStore) -> None:
     # 4 KB that make 4 GB: the declared size decides, nothing is allocated.
     base = bytes(0xFFFFFF)[: 4 * MIB]
     writer = PackWriter()
@@ -219,14 +219,14 @@ def test_a_delta_bomb(store: PackStore) -> None:
     limited(store, writer.finish(), "delta_result_bytes_max")
 
 
-def test_a_delta_that_declares_the_largest_number(store: PackStore) -> None:
+def test_delta_declaring_the_maximum_result_size_is_refused(store: PackStore) -> None:
     writer = PackWriter()
     offset = writer.whole(BLOB, b"base")
     writer.ofs_delta(offset, size_varint(4) + size_varint((1 << 63) - 1) + copy(0, 4))
     limited(store, writer.finish(), "delta_result_bytes_max")
 
 
-def test_many_deltas_that_are_large_together(store: PackStore) -> None:
+def test_deltas_over_the_total_inflated_limit_are_refused(store: PackStore) -> None:
     writer = PackWriter()
     base = bytes(4 * MIB - 100)
     offset = writer.whole(BLOB, base)
@@ -238,7 +238,7 @@ def test_many_deltas_that_are_large_together(store: PackStore) -> None:
 
 
 @pytest.mark.parametrize("by_id", [False, True])
-def test_a_chain_that_is_too_deep(store: PackStore, by_id: bool) -> None:
+def test_delta_chain_over_the_depth_limit_is_refused(store: PackStore, by_id: bool) -> None:
     def chain(depth: int) -> bytes:
         writer = PackWriter()
         content = b"0000"
@@ -257,7 +257,7 @@ def test_a_chain_that_is_too_deep(store: PackStore, by_id: bool) -> None:
     assert store.ingest(chain(50), limits=LIMITS) is not None
 
 
-def test_a_chain_of_fifty_thousand_needs_no_stack(store: PackStore) -> None:
+def test_chain_of_50000_deltas_is_resolved_without_recursion(store: PackStore) -> None:
     limits = StorageLimits(delta_depth_max=65_000)
     writer = PackWriter()
     offset = writer.whole(BLOB, b"00000")
@@ -288,7 +288,7 @@ DELTAS = {
 
 
 @pytest.mark.parametrize("content", DELTAS.values(), ids=DELTAS.keys())
-def test_a_bad_delta(store: PackStore, content: bytes) -> None:
+def test_malformed_delta_is_refused(store: PackStore, content: bytes) -> None:
     writer = PackWriter()
     writer.ofs_delta(writer.whole(BLOB, b"base"), content)
     assert isinstance(refused(store, writer.finish()), CorruptPack)
@@ -300,7 +300,9 @@ def test_a_bad_delta(store: PackStore, content: bytes) -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(st.binary(max_size=30), st.booleans())
-def test_any_bytes_as_a_delta(shared_store: PackStore, content: bytes, framed: bool) -> None:
+def test_random_delta_bytes_are_accepted_or_refused_cleanly(
+    shared_store: PackStore, content: bytes, framed: bool
+) -> None:
     store = shared_store
     writer = PackWriter()
     base = writer.whole(BLOB, b"base content")
@@ -312,14 +314,14 @@ def test_any_bytes_as_a_delta(shared_store: PackStore, content: bytes, framed: b
         assert store.quarantined() == before
 
 
-def test_a_base_that_is_nowhere(store: PackStore) -> None:
+def test_delta_with_a_missing_base_is_refused(store: PackStore) -> None:
     writer = PackWriter()
     writer.ref_delta(bytes(range(20)), delta(4, 4, copy(0, 4)))
     assert "1 unresolved" in refused(store, writer.finish()).message
 
 
 @pytest.mark.parametrize("distance", [0, 1, 5, 13, 1 << 20, 1 << 62])
-def test_a_base_offset_into_nowhere(store: PackStore, distance: int) -> None:
+def test_invalid_base_offset_is_refused(store: PackStore, distance: int) -> None:
     writer = PackWriter()
     start = writer.whole(BLOB, b"base")
     here = start + 13
@@ -327,7 +329,7 @@ def test_a_base_offset_into_nowhere(store: PackStore, distance: int) -> None:
     assert isinstance(refused(store, writer.finish()), CorruptPack)
 
 
-def test_deltas_in_a_circle(store: PackStore) -> None:
+def test_delta_cycle_is_refused(store: PackStore) -> None:
     one, two = b"1" * 40, b"1" * 39
     writer = PackWriter()
     writer.ref_delta(object_id(BLOB, two), delta(39, 40, copy(0, 39), insert(b"1")))
@@ -335,7 +337,7 @@ def test_deltas_in_a_circle(store: PackStore) -> None:
     assert "2 unresolved" in refused(store, writer.finish()).message
 
 
-def test_deltas_in_a_circle_that_the_store_opens(store: PackStore) -> None:
+def test_delta_cycle_is_refused_even_if_its_objects_are_already_stored(store: PackStore) -> None:
     # Each base is stored, so both resolve; but in the pack alone they would have no ground.
     one, two = b"1" * 40, b"1" * 39
     store.add(written((BLOB, one), (BLOB, two)))
@@ -345,7 +347,7 @@ def test_deltas_in_a_circle_that_the_store_opens(store: PackStore) -> None:
     assert "delta cycle" in refused(store, writer.finish()).message
 
 
-def test_chains_joined_through_the_store_are_counted_whole(store: PackStore) -> None:
+def test_delta_depth_limit_counts_chains_through_already_stored_bases(store: PackStore) -> None:
     contents = [b"%04d" % number for number in range(60)]
     store.add(written(*((BLOB, content) for content in contents)))
     writer = PackWriter()
@@ -359,11 +361,11 @@ def test_chains_joined_through_the_store_are_counted_whole(store: PackStore) -> 
 # ---- objects
 
 
-def test_the_same_object_twice(store: PackStore) -> None:
+def test_duplicate_object_is_refused(store: PackStore) -> None:
     assert "appears twice" in refused(store, written((BLOB, b"x"), (BLOB, b"x"))).message
 
 
-def test_the_same_object_whole_and_as_a_delta(store: PackStore) -> None:
+def test_object_sent_both_whole_and_as_a_delta_is_refused(store: PackStore) -> None:
     writer = PackWriter()
     writer.ofs_delta(writer.whole(BLOB, b"base"), delta(4, 4, copy(0, 4)))
     assert "appears twice" in refused(store, writer.finish()).message
@@ -383,7 +385,9 @@ TREES = {
 
 @pytest.mark.parametrize(("message_id", "content"), TREES.items())
 @pytest.mark.parametrize("as_delta", [False, True])
-def test_a_bad_tree(store: PackStore, message_id: str, content: bytes, as_delta: bool) -> None:
+def test_malformed_tree_is_refused(
+    store: PackStore, message_id: str, content: bytes, as_delta: bool
+) -> None:
     writer = PackWriter()
     if as_delta:
         base = tree(("100644", b"a", BLOB_A))
@@ -394,7 +398,7 @@ def test_a_bad_tree(store: PackStore, message_id: str, content: bytes, as_delta:
     assert refused(store, writer.finish()).message.startswith(f"fsck error: {oid}: {message_id}: ")
 
 
-def test_a_bad_commit_and_a_bad_tag(store: PackStore) -> None:
+def test_malformed_commit_and_tag_are_refused(store: PackStore) -> None:
     bad = commit(object_id(TREE, b""), author=b"nobody")
     assert "missingEmail" in refused(store, written((TREE, b""), (COMMIT, bad))).message
     bad = tag(BLOB_A, b"blub")
@@ -403,7 +407,9 @@ def test_a_bad_commit_and_a_bad_tag(store: PackStore) -> None:
 
 @pytest.mark.parametrize("blob_first", [True, False])
 @pytest.mark.parametrize("is_stored", [True, False])
-def test_a_dangerous_gitmodules(store: PackStore, blob_first: bool, is_stored: bool) -> None:
+def test_dangerous_gitmodules_url_is_refused(
+    store: PackStore, blob_first: bool, is_stored: bool
+) -> None:
     modules = b'[submodule "a"]\n\turl = -u./payload\n'
     folder = tree(("100644", b".gitmodules", object_id(BLOB, modules)))
     if is_stored:
@@ -430,7 +436,9 @@ INCOMPLETE = {
 
 
 @pytest.mark.parametrize(("type_num", "content"), INCOMPLETE.values(), ids=INCOMPLETE.keys())
-def test_a_reference_to_nothing(store: PackStore, type_num: int, content: bytes) -> None:
+def test_reference_to_a_missing_object_is_refused(
+    store: PackStore, type_num: int, content: bytes
+) -> None:
     error = refused(store, written((TREE, b""), (type_num, content)))
     assert error.message.startswith(f"did not receive expected object {MISSING.hex()}")
 
@@ -447,7 +455,7 @@ MISTAKEN = {
 
 @pytest.mark.parametrize(("type_num", "content"), MISTAKEN.values(), ids=MISTAKEN.keys())
 @pytest.mark.parametrize("order", ["stored", "before", "after"])
-def test_a_reference_to_another_type(
+def test_reference_to_an_object_of_the_wrong_type_is_refused(
     store: PackStore, tmp_path: Path, type_num: int, content: bytes, order: str
 ) -> None:
     targets = [(BLOB, b"a"), (TREE, tree(("100644", b"a", BLOB_A)))]
@@ -464,7 +472,7 @@ def test_a_gitlink_is_not_followed(store: PackStore) -> None:
     assert store.ingest(written((TREE, tree(("160000", b"x", MISSING)))), limits=LIMITS)
 
 
-def test_another_content_under_a_stored_id(
+def test_different_content_under_a_stored_id_is_refused_as_a_collision(
     store: PackStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A real collision is expensive; a stored pack whose checked content differs is the same.

@@ -56,7 +56,7 @@ def pack_of(source: Path, *revisions: str, options: tuple[str, ...] = ()) -> byt
 
 @settings(max_examples=10, deadline=None)
 @given(seed=st.integers(0, 1 << 30), commits=st.integers(1, 30))
-def test_the_roots_of_a_push_are_those_that_a_look_at_its_trees_finds(
+def test_stored_roots_of_a_pushed_pack_match_recomputed_ones(
     tmp_path_factory: pytest.TempPathFactory, seed: int, commits: int
 ) -> None:
     folder = tmp_path_factory.mktemp("push")
@@ -86,7 +86,7 @@ def test_the_roots_of_a_push_are_those_that_a_look_at_its_trees_finds(
     thin=st.booleans(),
     ofs=st.booleans(),
 )
-def test_random_pushes_are_stored_as_git_wants_them(
+def test_random_pushes_are_stored_completely_and_pass_git_fsck(
     tmp_path_factory: pytest.TempPathFactory,
     seed: int,
     commits: int,
@@ -113,7 +113,7 @@ def test_random_pushes_are_stored_as_git_wants_them(
     assert all(bytes.fromhex(oid) in store.packs for oid in listed.decode().split())
 
 
-def test_the_result_describes_the_files(tmp_path: Path) -> None:
+def test_result_has_the_digests_and_sizes_of_the_quarantined_files(tmp_path: Path) -> None:
     source = random_repository(tmp_path / "source", 7, 20)
     store = PackStore(tmp_path / "data")
     pack = pack_of(source, "b0")
@@ -219,7 +219,7 @@ def test_an_empty_pack_is_legal(tmp_path: Path) -> None:
         store.ingest(PackWriter().finish(), [(b"refs/heads/main", bytes(range(20)))])
 
 
-def test_version_3_is_read(tmp_path: Path) -> None:
+def test_pack_version_3_is_accepted(tmp_path: Path) -> None:
     writer = PackWriter()
     writer.whole(BLOB, b"x")
     body = bytearray(writer.finish()[:-20])
@@ -254,7 +254,7 @@ def test_tips_must_exist_and_branches_be_commits(tmp_path: Path) -> None:
         check_tips(store.packs, [(b"refs/tags/any", bytes(20))])
 
 
-def test_objects_may_refer_to_what_is_stored(tmp_path: Path) -> None:
+def test_pushed_objects_may_refer_to_already_stored_objects(tmp_path: Path) -> None:
     store = PackStore(tmp_path)
     commit_oid, tree_oid, _ = small_history(store)
     writer = PackWriter()
@@ -275,7 +275,7 @@ def test_warnings_reach_the_client(tmp_path: Path) -> None:
     assert "badFilemode" in warning
 
 
-def test_a_policy_reaches_the_checks(tmp_path: Path) -> None:
+def test_fsck_policy_is_applied_during_ingest(tmp_path: Path) -> None:
     writer = PackWriter()
     writer.whole(BLOB, b"a")
     writer.whole(TREE, tree(("0100644", b"a", object_id(BLOB, b"a"))))
@@ -293,7 +293,7 @@ EDGES = [
 
 
 @pytest.mark.parametrize("edge", EDGES)
-def test_a_failing_disk_leaves_nothing(tmp_path: Path, edge: str) -> None:
+def test_disk_failure_leaves_no_files_in_quarantine(tmp_path: Path, edge: str) -> None:
     store = PackStore(tmp_path)
     writer = PackWriter()
     writer.whole(BLOB, b"a")
@@ -303,7 +303,7 @@ def test_a_failing_disk_leaves_nothing(tmp_path: Path, edge: str) -> None:
     assert store.ingest(writer.finish()) is not None
 
 
-def test_a_full_disk_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_raises_storage_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_room(_: int) -> None:
         raise OSError(28, os.strerror(28))
 
@@ -316,7 +316,9 @@ def test_a_full_disk_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert store.quarantined() == set()
 
 
-def test_progress_is_told_in_gits_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_is_reported_in_gits_format(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(resolve, "_PROGRESS_EVERY_S", 0.0)
     told: list[str] = []
     source = random_repository(tmp_path / "source", 9, 10)
@@ -336,7 +338,7 @@ def test_progress_is_told_in_gits_words(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("base_bytes", [100, 200_000, 5_000_000])
-def test_a_pack_in_memory_gives_what_its_file_gives(tmp_path: Path, base_bytes: int) -> None:
+def test_ingest_from_memory_matches_ingest_from_a_file(tmp_path: Path, base_bytes: int) -> None:
     """With its base the pack is small, or needs a file, or is too large to complete in memory."""
     store, base = PackStore(tmp_path), random.Random(1).randbytes(base_bytes)
     first, thin = PackWriter(), PackWriter()

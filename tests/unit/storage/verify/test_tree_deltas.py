@@ -55,7 +55,7 @@ class Checked:
 
 @given(st.lists(entries | st.tuples(st.sampled_from(NAMES), st.sampled_from(OIDS)) | damage))
 @example([(b"Makefile", OIDS[2]), (b"lib", OIDS[0])])  # a refused tree is no checked base
-def test_versions_are_checked_as_if_each_came_whole(versions) -> None:
+def test_deltified_trees_get_the_same_verdict_as_whole_trees(versions) -> None:
     by_delta, whole = Checked(), Checked()
     chosen = {b"Makefile": ("100644", OIDS[0]), b"lib": ("40000", OIDS[1])}
     before = in_order(chosen)
@@ -80,7 +80,7 @@ def test_versions_are_checked_as_if_each_came_whole(versions) -> None:
         before = content
 
 
-def test_only_the_entry_that_a_delta_replaces_is_looked_at() -> None:
+def test_only_the_entry_replaced_by_a_delta_is_checked() -> None:
     right = TreeEnds()
     old = tree(("100644", b"a", OIDS[0]), ("100644", b"b", OIDS[0]), ("40000", b"c", OIDS[0]))
     new = tree(("100644", b"a", OIDS[0]), ("100644", b"b", OIDS[1]), ("40000", b"c", OIDS[0]))
@@ -91,7 +91,7 @@ def test_only_the_entry_that_a_delta_replaces_is_looked_at() -> None:
     assert replaced_entries(again, old, right, 20) == [tree(("100644", b"b", OIDS[0]))]
 
 
-def test_a_delta_that_moves_something_is_told_apart() -> None:
+def test_delta_that_shifts_bytes_is_not_treated_as_an_in_place_replacement() -> None:
     old = bytes(range(200))
     assert replaced_ranges(make_delta(old, old[:100] + old[101:]), 199) is None
     assert replaced_ranges(make_delta(old, old[:100] + b"0" + old[101:]), 200) == [(100, 101)]

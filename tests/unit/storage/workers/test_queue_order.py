@@ -91,7 +91,7 @@ def burst_and_load(chance, size, caller_of, gap_s=1.4, end_s=OVER_S + 90):
         ("worker", "a name for each job", 400),
     ],
 )
-def test_the_former_load_works_again_after_a_burst(queue, callers, size):
+def test_steady_load_is_served_again_after_a_burst(queue, callers, size):
     for seed in [size, size + 1] if size < 400 else [0]:
         burst, steady = burst_and_load(random.Random(seed), size, CALLERS[callers])
         serve(QUEUES[queue](), burst + steady)
@@ -104,7 +104,7 @@ def test_the_former_load_works_again_after_a_burst(queue, callers, size):
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 50))]
 )
-def test_it_recovers_with_any_mix_of_timeouts_jobs_and_slots(seed):
+def test_queue_recovers_with_any_mix_of_timeouts_jobs_and_slots(seed):
     chance = random.Random(seed)
     slots, unit_s = chance.choice([1, 2]), chance.choice([0.02, 1.0, 30.0])
     timeouts = chance.sample([5, 8, 15, 30], chance.randint(1, 3))
@@ -145,7 +145,7 @@ def test_an_overload_wastes_little_work_and_starves_no_patient_client(queue, cal
 
 
 @pytest.mark.parametrize("flooder", ["one user", "a name for each job"])
-def test_a_user_who_floods_and_leaves_changes_neither_share_nor_order_of_another(flooder):
+def test_flooding_user_changes_neither_share_nor_order_of_another_user(flooder):
     times = arrivals(random.Random(1), 0, 150, 0.2)
     flood = [Job(time, CALLERS[flooder](number)) for number, time in enumerate(times)]
     other = [Job(40 + number / 10, "other", timeout_s=math.inf) for number in range(40)]
@@ -156,7 +156,7 @@ def test_a_user_who_floods_and_leaves_changes_neither_share_nor_order_of_another
     assert other[-1].done_s <= 40 + 2 * len(other) + 1, "every second turn"
 
 
-def test_busy_users_do_not_overtake_a_quiet_one_while_the_newest_goes_first():
+def test_busy_users_do_not_overtake_a_quiet_user_in_lifo_mode():
     chance = random.Random(1)
     burst, _ = burst_and_load(chance, 40, CALLERS["a user for each job"])
     busy = [Job(time, user) for user in "ab" for time in arrivals(chance, 0, 120, 0.3)]
@@ -167,7 +167,7 @@ def test_busy_users_do_not_overtake_a_quiet_one_while_the_newest_goes_first():
     assert max(job.took_s for job in quiet) < 4
 
 
-def test_the_order_of_arrival_holds_unless_a_long_wait_wasted_work():
+def test_queue_stays_fifo_unless_a_long_wait_wasted_work():
     overtakes = []
     queue = semaphore(hooks=QueueHooks(on_overtake=lambda: overtakes.append(1)))
     hasty = [
@@ -187,7 +187,7 @@ def test_the_order_of_arrival_holds_unless_a_long_wait_wasted_work():
     assert later == sorted(later, key=lambda job: job.done_s), "the backlog was over"
 
 
-def test_a_learned_timeout_is_forgotten_although_the_backlog_lasts():
+def test_learned_client_timeout_expires_even_during_a_backlog():
     order = QueueOrder()
     order.note_abandoned((), waited_s=7, worked_s=1, now_s=0)
     assert order.patient_after_s(("ada", "ci"), now_s=63) == 10

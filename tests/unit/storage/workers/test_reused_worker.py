@@ -20,7 +20,7 @@ async def ask(worker: ReusedWorker) -> None:
         await worker.run(UnknownJob(), REPOSITORY, 30)
 
 
-async def test_it_serves_one_after_the_other_and_ends_when_nobody_comes() -> None:
+async def test_worker_is_reused_for_jobs_and_exits_when_idle() -> None:
     worker = ReusedWorker(StorageLimits(), idle_s=0.2)
     assert not worker.is_running
     await asyncio.gather(*(ask(worker) for _ in range(5)))
@@ -33,7 +33,7 @@ async def test_it_serves_one_after_the_other_and_ends_when_nobody_comes() -> Non
     assert not worker.is_running
 
 
-async def test_closing_ends_the_job_that_runs() -> None:
+async def test_closed_worker_refuses_further_jobs() -> None:
     worker = ReusedWorker(StorageLimits())
     await ask(worker)
     pool = worker._pool

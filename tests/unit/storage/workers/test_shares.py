@@ -33,7 +33,7 @@ async def _askers(slots: FairSemaphore, *callers: str) -> list[Asker]:
     return made
 
 
-async def test_others_have_a_place_when_one_caller_has_all() -> None:
+async def test_other_caller_gets_an_extra_slot_when_one_caller_holds_all() -> None:
     slots = FairSemaphore(1, 100, "jobs wait", extra=2, patience_s=0.01)
     first, second, third = await _askers(slots, "busy", "busy", "busy")
     await first.has_place.wait()
@@ -51,7 +51,7 @@ async def test_others_have_a_place_when_one_caller_has_all() -> None:
     await asyncio.gather(*(asker.finish() for asker in again))
 
 
-async def test_who_has_fewest_is_next() -> None:
+async def test_caller_with_the_fewest_slots_is_served_next() -> None:
     slots = FairSemaphore(2, 100, "jobs wait", extra=0, patience_s=1000)
     first, second, third, other = await _askers(slots, "busy", "busy", "busy", "other")
     await first.finish()
@@ -62,7 +62,7 @@ async def test_who_has_fewest_is_next() -> None:
     await asyncio.gather(third.finish(), other.finish())
 
 
-async def test_who_leaves_gives_up_the_place() -> None:
+async def test_cancelled_caller_releases_its_slot() -> None:
     slots = FairSemaphore(1, 100, "jobs wait", extra=0, patience_s=1000)
     first, second, third, last = await _askers(slots, *"abcd")
     second.task.cancel()
@@ -75,7 +75,7 @@ async def test_who_leaves_gives_up_the_place() -> None:
         assert not is_extra
 
 
-async def test_admitted_work_is_never_refused_and_takes_no_space_from_others() -> None:
+async def test_admitted_work_is_never_refused_and_uses_no_queue_capacity() -> None:
     slots = FairSemaphore(1, 2, "jobs wait", extra=0, patience_s=1000)
     with admitted():
         waiting = await _askers(slots, *["busy"] * 10)
@@ -89,7 +89,7 @@ async def test_admitted_work_is_never_refused_and_takes_no_space_from_others() -
     await asyncio.gather(*(asker.task for asker in waiting))
 
 
-async def test_the_queue_has_capacity_for_others_too() -> None:
+async def test_one_user_cannot_fill_the_whole_queue() -> None:
     slots = FairSemaphore(1, 4, "jobs wait", extra=0, patience_s=1000)
     waiting = await _askers(slots, "busy", "busy", "busy", "busy")
     with pytest.raises(Unavailable, match="3 jobs wait for the same user"):
@@ -102,7 +102,7 @@ async def test_the_queue_has_capacity_for_others_too() -> None:
     await asyncio.gather(*(asker.task for asker in waiting))
 
 
-async def test_callers_take_turns_at_a_single_place() -> None:
+async def test_callers_share_a_single_slot_round_robin() -> None:
     slots, served = FairSemaphore(1, 100, "jobs wait", extra=0, patience_s=1000), []
 
     async def ask(caller: str) -> None:
@@ -117,7 +117,7 @@ async def test_callers_take_turns_at_a_single_place() -> None:
 @pytest.mark.parametrize(
     ("count", "expected"), [(64, [64, 8, 4, 2, 1, 1, 0]), (2, [2, 1, 0]), (1, [1, 1, 0])]
 )
-def test_a_lone_caller_gets_all_and_each_flood_leaves_some(count, expected) -> None:
+def test_lone_caller_gets_all_slots_and_later_callers_get_shrinking_shares(count, expected) -> None:
     shares = Shares(count)
     got = [sum(shares.take(str(caller)) for _ in range(100)) for caller in range(len(expected))]
     assert got == expected
@@ -126,7 +126,7 @@ def test_a_lone_caller_gets_all_and_each_flood_leaves_some(count, expected) -> N
 
 
 @pytest.mark.parametrize(("count", "expected"), [(64, [48, 8, 4, 2, 1, 1, 0]), (2, [1, 1, 0])])
-def test_a_name_leaves_some_for_other_names_and_names_add_nothing(count, expected) -> None:
+def test_subusers_share_their_users_slots_and_none_takes_all(count, expected) -> None:
     shares = Shares(count)
     names = [named("platform", str(number)) for number in range(len(expected))]
     assert [sum(shares.take(name) for _ in range(100)) for name in names] == expected
@@ -134,7 +134,7 @@ def test_a_name_leaves_some_for_other_names_and_names_add_nothing(count, expecte
     assert shares.take("other")
 
 
-async def test_names_take_turns_within_the_turns_of_their_user() -> None:
+async def test_subusers_alternate_within_their_users_turns() -> None:
     slots, served = FairSemaphore(1, 100, "jobs wait", extra=0, patience_s=1000), []
 
     async def ask(letter: str) -> None:
@@ -146,9 +146,7 @@ async def test_names_take_turns_within_the_turns_of_their_user() -> None:
     assert "".join(served) == "axbxcxaa"
 
 
-async def test_a_busy_name_leaves_the_extra_place_and_capacity_in_the_queue_to_other_names() -> (
-    None
-):
+async def test_busy_subuser_leaves_an_extra_slot_and_queue_space_for_the_others() -> None:
     slots = FairSemaphore(1, 8, "jobs wait", extra=2, patience_s=0)
     busy = await _askers(slots, *[named("platform", "busy")] * 6)
     with pytest.raises(Unavailable, match="5 jobs wait for the same user"):
@@ -161,7 +159,7 @@ async def test_a_busy_name_leaves_the_extra_place_and_capacity_in_the_queue_to_o
     await asyncio.gather(*(asker.finish() for asker in (*busy, quiet, third, other)))
 
 
-async def test_a_name_without_capacity_keeps_nobody_from_a_free_slot() -> None:
+async def test_subuser_at_its_limit_does_not_block_others_from_a_free_slot() -> None:
     slots, name = Slots(4), named("platform", "busy")
     first, *_ = [slots.ask("other") for _ in range(3)]
     assert slots.ask(name).given.done()

@@ -30,7 +30,9 @@ from quorepo.storage.workers.worker_pool import WorkerPool
     ("cores", "gib", "count", "worker_gib"),
     [(1, 1, 2, 13 / 16), (4, 4, 2, 3.5), (64, 6, 3, 4), (8, 64, 8, 4), (128, 512, 32, 4)],
 )
-def test_the_defaults_follow_the_machine(monkeypatch, cores, gib, count, worker_gib):
+def test_default_worker_count_and_memory_follow_cores_and_ram(
+    monkeypatch, cores, gib, count, worker_gib
+):
     monkeypatch.setattr(memory, "usable_cores", lambda: cores)
     monkeypatch.setattr(memory, "usable_memory_bytes", lambda: gib * GIB)
     monkeypatch.setattr(memory, "is_unlimited_pod", lambda: True)
@@ -44,7 +46,7 @@ def test_the_defaults_follow_the_machine(monkeypatch, cores, gib, count, worker_
     ("cores", "gib", "fronts"),
     [(3, 64, 0), (4, 2, 2), (64, 1, 0), (64, 3, 3), (16, 64, 8), (128, 512, 16)],
 )
-def test_auto_fronts_follow_the_machine(monkeypatch, cores, gib, fronts):
+def test_auto_front_count_follows_cores_and_ram(monkeypatch, cores, gib, fronts):
     monkeypatch.setattr(memory, "usable_cores", lambda: cores)
     monkeypatch.setattr(memory, "usable_memory_bytes", lambda: gib * GIB)
     sections = WorkersSection(), WorkersSection(fronts=5), WorkersSection(fronts="auto")
@@ -54,7 +56,9 @@ def test_auto_fronts_follow_the_machine(monkeypatch, cores, gib, fronts):
     assert [one.front_count for one in sections] == [0, 5, 0]
 
 
-def test_fronts_lower_only_the_default_limit_of_a_worker(monkeypatch, tmp_path):
+def test_fronts_lower_the_default_worker_memory_limit_but_not_an_explicit_one(
+    monkeypatch, tmp_path
+):
     monkeypatch.setattr(memory, "usable_memory_bytes", lambda: 4 * GIB)
     file = prepare(tmp_path / "demo", 1, 7420).nodes[0].config
     fronts = {"QUOREPO_WORKERS__FRONTS": "4"}
@@ -68,7 +72,7 @@ def test_fronts_lower_only_the_default_limit_of_a_worker(monkeypatch, tmp_path):
     assert [WorkersSection(fronts=one).fronts for one in ("AUTO", 2)] == ["auto", 2]
 
 
-def test_only_a_large_pack_may_inflate_to_the_size_of_linux():
+def test_inflation_limit_scales_with_pack_size_unless_configured():
     assert StorageLimits().inflated_bytes_max(MIB) == 16 * GIB
     assert StorageLimits().inflated_bytes_max(3 * GIB) == 384 * GIB
     assert StorageLimits(push_inflated_bytes_max=GIB).inflated_bytes_max(3 * GIB) == GIB
@@ -112,7 +116,7 @@ async def test_a_large_job_waits_for_a_slot_and_a_small_one_does_not(tmp_path, m
         )  # the job gives all its locks back
 
 
-async def test_a_delta_that_does_not_fit_is_not_called_corrupt(tmp_path):
+async def test_delta_over_the_memory_limit_is_reported_as_needing_more_memory(tmp_path):
     store, writer = PackStore(tmp_path), PackWriter()
     # The native code has room for the result, but not for Python's copy of it.
     writer.ofs_delta(writer.whole(BLOB, bytes(MIB)), delta(MIB, 64 * MIB, *[copy(0, MIB)] * 64))
@@ -146,7 +150,7 @@ with slots.watching("large"):
 """
 
 
-def test_the_cpu_budget_of_a_page_does_not_end_the_watch(tmp_path):
+def test_finished_cpu_budget_does_not_stop_memory_monitoring(tmp_path):
     subprocess.run([sys.executable, "-c", AFTER_A_PAGE, tmp_path], check=True)
 
 

@@ -123,7 +123,9 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_an_ingest_in_a_worker_is_an_ingest(store: PackStore) -> None:
+async def test_worker_ingest_returns_a_small_pack_inline_and_quarantines_a_large_one(
+    store: PackStore,
+) -> None:
     async with running() as pool:
         result = await ingest(pool, store, small_pack())
         again = await ingest(pool, store, small_pack())
@@ -249,7 +251,7 @@ async def test_the_queue_is_bounded_and_a_waiting_job_can_be_cancelled(store: Pa
         assert pool.running == pool.queued == 0
 
 
-async def test_waiting_counts_against_the_time_of_a_job(store: PackStore) -> None:
+async def test_queue_time_counts_against_the_job_timeout(store: PackStore) -> None:
     async with running() as pool:
         with stopped(*children()):
             task = asyncio.create_task(ingest(pool, store, small_pack(b"1")))
@@ -277,7 +279,7 @@ async def test_another_worker_starts_only_when_a_job_has_to_wait(store: PackStor
         await pool.close()
 
 
-async def test_closing_ends_everything(store: PackStore) -> None:
+async def test_close_fails_all_jobs_and_stops_all_workers(store: PackStore) -> None:
     pool = WorkerPool(2, LIMITS, 4)
     await pool.start(2)
     with stopped(*children()):
@@ -291,7 +293,7 @@ async def test_closing_ends_everything(store: PackStore) -> None:
         await ingest(pool, store, small_pack())
 
 
-async def test_a_repository_goes_to_the_worker_that_knows_it(
+async def test_jobs_go_to_the_worker_that_last_served_their_repository(
     store: PackStore, tmp_path: Path
 ) -> None:
     other = PackStore(tmp_path / "other")
@@ -341,13 +343,13 @@ async def test_a_malformed_message_ends_its_job_and_its_worker(
         assert only.process.returncode is not None
 
 
-def test_any_path_and_any_number_reach_a_worker() -> None:
+def test_non_utf8_path_and_huge_number_survive_job_encoding() -> None:
     request = FetchRequest(2, (), filter=parse_filter(b"blob:limit=999999999999999999g"))
     job = BuildPack(request, Negotiation(), [], [], Path(os.fsdecode(b"/data/\xff")))
     assert sent(job) == job
 
 
-async def test_others_have_their_turns_while_a_long_request_is_encoded(
+async def test_encoding_a_long_request_yields_to_the_event_loop(
     store: PackStore,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -406,7 +408,7 @@ async def test_a_worker_is_sent_only_the_packs_that_it_lacks(
     assert [len(order.repository.packs) for order in orders] == [2, 1, 0, 3]
 
 
-def test_a_long_request_keeps_the_tag_of_its_kind() -> None:
+def test_request_encoded_in_pieces_round_trips() -> None:
     job = WriteStream(Bundle([(b"refs/tags/a", bytes(20))] * 2500, [], 1), Path("out"))
     pieces = list(encode_in_pieces(job))
     assert len(pieces) > 3
@@ -419,7 +421,7 @@ def answer_to_ingest(store: PackStore, answers: io.BytesIO) -> jobs.Report:
     return worker._answer(encode(order), encode(job), LIMITS, answers)
 
 
-def test_a_worker_frames_what_a_job_tells(
+def test_worker_sends_job_progress_as_frames(
     store: PackStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def tell(job: Ingest, context: jobs.JobContext) -> bool:
@@ -483,7 +485,7 @@ def _state(pid: int) -> str:
     return ""
 
 
-def test_native_code_that_panics_is_a_corrupt_pack(
+def test_native_panic_is_reported_as_a_corrupt_pack(
     store: PackStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class PanicException(BaseException):
@@ -523,7 +525,7 @@ def test_a_result_too_large_to_encode_names_the_memory_limit(store: PackStore) -
     assert failed.metadata["limit"] == "limits.worker_memory_bytes_max"
 
 
-def test_frames_are_whole_or_none() -> None:
+def test_truncated_frame_is_never_returned() -> None:
     frame = b"".join(framed(b"two ", b"pieces"))
     assert read_body(io.BytesIO(frame)) == b"two pieces"
     for size in range(len(frame)):
@@ -532,7 +534,7 @@ def test_frames_are_whole_or_none() -> None:
         read_body(io.BytesIO(b"\xff\xff\xff\xff"))
 
 
-async def test_no_caller_has_all_workers(store: PackStore) -> None:
+async def test_one_caller_cannot_occupy_all_workers(store: PackStore) -> None:
     """Of three: one user's many jobs leave one worker for the next user."""
     asking = contextvars.ContextVar("asking", default="")
     pool = WorkerPool(3, LIMITS, 8, caller=asking.get)
@@ -554,7 +556,7 @@ async def test_no_caller_has_all_workers(store: PackStore) -> None:
         await pool.close()
 
 
-async def test_the_newest_job_is_next_once_a_client_left_after_a_long_wait(
+async def test_queue_turns_lifo_after_a_client_gives_up_on_a_long_wait(
     store: PackStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, served = QueueClock(monkeypatch), []
@@ -617,7 +619,7 @@ async def test_small_pushes_do_not_wait_for_a_long_job(store, tmp_path, monkeypa
     assert store.quarantined() == stored
 
 
-async def test_a_job_that_fails_its_trial_runs_again_and_its_like_get_none(
+async def test_job_that_exceeds_its_trial_run_is_requeued_and_similar_jobs_get_no_trial(
     store, tmp_path, monkeypatch
 ) -> None:
     async with all_but_the_spare_taken(monkeypatch, tmp_path) as (pool, end_long_job):
@@ -633,9 +635,7 @@ async def test_a_job_that_fails_its_trial_runs_again_and_its_like_get_none(
     assert store.quarantined() == set()
 
 
-async def test_a_push_does_not_wait_for_the_trials_of_questions(
-    store, tmp_path, monkeypatch
-) -> None:
+async def test_push_does_not_wait_for_trial_runs_of_queries(store, tmp_path, monkeypatch) -> None:
     question = IsAncestor(bytes(20), bytes(20))
     async with all_but_the_spare_taken(monkeypatch, tmp_path) as (pool, _):
         with stopped(pool._idle[0].process.pid):  # the first trial's
@@ -647,7 +647,7 @@ async def test_a_push_does_not_wait_for_the_trials_of_questions(
         assert await asked == [True, True]
 
 
-def test_a_job_that_cannot_begin_again_gets_no_trial(tmp_path: Path) -> None:
+def test_non_restartable_job_gets_no_trial_run(tmp_path: Path) -> None:
     with (upload := tmp_path / "upload").open("wb") as file:
         file.truncate(9 * MIB)
     assert Ingest(upload, []).for_trial() is None
@@ -679,7 +679,7 @@ async def test_a_pause_of_the_machine_does_not_time_out_a_starting_worker(monkey
     await started.end()
 
 
-async def test_a_worker_that_never_answers_does_not_start(monkeypatch) -> None:
+async def test_start_times_out_if_the_worker_never_answers(monkeypatch) -> None:
     monkeypatch.setattr(hangs, "CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr(worker_pool._Worker, "send", lambda *_: asyncio.sleep(0))
     with pytest.raises(TimeoutError):

@@ -125,7 +125,7 @@ def test_a_worker_has_its_own_limits_and_pipes_and_leaves_nothing_behind(templat
     run(main())
 
 
-async def test_the_end_of_a_worker_is_explained_and_fails_only_its_job(template, store):
+async def test_worker_death_is_reported_with_its_cause_and_fails_only_its_job(template, store):
     async with running() as pool:
         with pytest.raises(CorruptPack, match="needs more memory"):
             await ingest(pool, store, bytes(200 * MIB))

@@ -17,7 +17,7 @@ from quorepo.cluster.backup.archive.replay import EMPTY, starts
 from quorepo.storage.errors import NotFound
 
 
-def test_it_marks_and_deletes_a_day_later(site, root):
+def test_expiry_marks_old_objects_and_deletes_them_a_day_later(site, root):
     first = site.push("app", b"in the first segment")
     kept = site.work()
     (foreign := root / "packs" / "notes.txt").touch()
@@ -41,7 +41,7 @@ def test_it_marks_and_deletes_a_day_later(site, root):
     assert foreign.exists()
 
 
-def test_the_present_and_the_last_records_always_stay(site, root):
+def test_latest_state_and_newest_records_never_expire(site, root):
     site.work()
     site.base(parts_max=1)
     for name in ("1-passed", "2-passed", "3-failed", "4-failed"):
@@ -58,7 +58,7 @@ def test_the_present_and_the_last_records_always_stay(site, root):
     assert not site.verify().findings
 
 
-def test_the_loss_of_the_oldest_kept_base_shows_until_its_moments_expire(site):
+def test_lost_oldest_base_backup_is_reported_until_its_restore_points_expire(site):
     site.work()
     run_twice(site)
     (base := site.files("1/bases/*")[0]).unlink()
@@ -70,7 +70,7 @@ def test_the_loss_of_the_oldest_kept_base_shows_until_its_moments_expire(site):
     assert not site.verify().findings
 
 
-def test_what_is_needed_again_stays(site):
+def test_marked_object_that_is_needed_again_is_not_deleted(site):
     kept = site.work()
     run(site, keep_days=1)
     site.push("new", b"old and large", inline=False)
@@ -81,7 +81,7 @@ def test_what_is_needed_again_stays(site):
     assert site.restored("new") == {b"old and large"}
 
 
-def test_a_young_object_gets_no_mark_although_no_record_names_it_yet(site):
+def test_recent_object_is_not_marked_even_if_no_record_references_it_yet(site):
     site.push("app", b"first")
     site.base()
     site.pass_days(0)
@@ -94,7 +94,7 @@ def test_a_young_object_gets_no_mark_although_no_record_names_it_yet(site):
     assert [name for name in plan(site, in_days=51).to_mark if name.startswith("packs/")]
 
 
-def test_an_outdated_plan_spares_what_was_written_again(site):
+def test_outdated_expiry_plan_keeps_objects_that_were_uploaded_again(site):
     site.work()
     run(site)
     outdated = plan(site, in_days=2)
@@ -105,9 +105,7 @@ def test_an_outdated_plan_spares_what_was_written_again(site):
 
 
 @pytest.mark.parametrize("command", ["expire", "purge"])
-def test_a_deletion_that_is_repeated_after_other_expiries_spares_a_new_upload(
-    site, monkeypatch, command
-):
+def test_late_duplicate_delete_request_does_not_remove_a_new_upload(site, monkeypatch, command):
     site.work()
     run(site)
     site.pass_days(0)  # the marks are now old
@@ -133,7 +131,7 @@ def test_a_deletion_that_is_repeated_after_other_expiries_spares_a_new_upload(
     assert site.restored("new") == {b"old and large"}
 
 
-def test_a_timeline_stays_until_the_next_has_a_base(site):
+def test_timeline_is_kept_until_the_next_one_has_a_base_backup(site):
     site.work()
     first = site.storage.archived
     site.next_timeline()
@@ -149,7 +147,7 @@ def test_a_timeline_stays_until_the_next_has_a_base(site):
     assert not site.verify().findings
 
 
-def test_the_base_before_stands_in_for_a_damaged_base(site):
+def test_previous_base_backup_is_kept_if_the_newest_is_damaged(site):
     site.work()
     flip_byte(site.files("1/bases/*")[-1])
     run_twice(site, keep_days=1)
@@ -166,14 +164,14 @@ def test_the_base_before_stands_in_for_a_damaged_base(site):
         ("1/segments/*/*", 1, os.unlink),  # has a small pack of the newest base
     ],
 )
-def test_nothing_expires_if_a_kept_moment_cannot_be_read(site, pattern, position, harm):
+def test_nothing_expires_if_a_retained_restore_point_cannot_be_read(site, pattern, position, harm):
     site.work()
     harm(site.files(pattern)[position])
     with pytest.raises(ArchiveDamaged, match="nothing expires"):
         plan(site)
 
 
-def test_an_interrupted_run_leaves_every_offered_moment_whole(site, monkeypatch):
+def test_interrupted_expiry_leaves_every_listed_restore_point_intact(site, monkeypatch):
     site.work()
     run(site)
     delete = site.archive.bucket.delete
@@ -205,7 +203,7 @@ def test_nothing_expires_while_a_needed_pack_is_marked_as_damaged(site, root):
         plan(site)
 
 
-def test_nothing_expires_if_no_timeline_has_a_start(site):
+def test_nothing_expires_if_no_timeline_has_a_base_backup(site):
     site.work()
     run_twice(site)
     for base in site.files("1/bases/*"):
@@ -214,7 +212,7 @@ def test_nothing_expires_if_no_timeline_has_a_start(site):
         plan(site)
 
 
-def test_a_purge_does_not_guess_from_a_damaged_newest_timeline(site):
+def test_purge_fails_if_the_newest_timeline_is_damaged(site):
     site.work()
     run_twice(site)
     for base in site.files("1/bases/*"):

@@ -50,7 +50,7 @@ def test_nothing_expires_in_a_store_that_others_use(site, spoil, cause):
         plan(site)
 
 
-def test_only_what_no_kept_moment_needs_is_marked_and_then_deleted(site, expiring):
+def test_only_objects_that_no_retained_restore_point_needs_are_marked_and_deleted(site, expiring):
     log = site.storage.archived
     first, *_, last = log.segment_indexes()
     run(site)
@@ -75,14 +75,14 @@ def test_a_second_run_on_the_same_day_reports_the_marked_objects_as_waiting(site
     assert (sorted(again.waiting), again.to_mark, again.to_delete) == (sorted(marked), [], [])
 
 
-def test_a_moment_that_was_kept_again_stays_whole_for_another_day(site, expiring):
+def test_restore_point_stays_intact_for_a_day_after_retention_is_raised_and_lowered(site, expiring):
     run(site)
     run(site, keep_days=1000)
     run(site, in_days=2)  # the marks of its pack and segment are old enough
     assert site.restored("gone", expiring) == {b"old"}
 
 
-def test_a_base_after_the_horizon_does_not_replace_the_log_before_it(site):
+def test_base_backup_newer_than_the_cutoff_does_not_expire_the_log_before_it(site):
     moment = push_and_delete(site)
     site.pass_days(60)
     site.push("app", b"young")
@@ -93,7 +93,7 @@ def test_a_base_after_the_horizon_does_not_replace_the_log_before_it(site):
 
 
 @pytest.mark.usefixtures("expiring")
-def test_the_log_from_its_beginning_stands_in_for_the_only_base(site):
+def test_whole_log_is_kept_if_the_only_base_backup_is_damaged(site):
     flip_byte(base := site.files("1/bases/*")[0])
     run_twice(site)
     assert not base.exists()
@@ -101,7 +101,7 @@ def test_the_log_from_its_beginning_stands_in_for_the_only_base(site):
     assert site.restored("app") == {b"small", b"large"}
 
 
-def test_a_gap_among_the_kept_moments_is_not_turned_into_damage(site):
+def test_expiry_keeps_the_segments_around_a_gap_within_the_retention(site):
     site.push("app", b"small")
     site.storage.apply_entry(site.storage.log.noop())
     site.storage.chain.skip_to(len(site.storage.log.entries))
@@ -115,7 +115,7 @@ def test_a_gap_among_the_kept_moments_is_not_turned_into_damage(site):
 
 
 @pytest.mark.usefixtures("expiring")
-def test_damage_among_the_expired_moments_stops_no_expiry(site):
+def test_damage_older_than_the_retention_does_not_stop_expiry(site):
     flip_byte(segment := site.files("1/segments/*/*")[2])
     site.pass_days(0)
     run_twice(site)
@@ -123,13 +123,13 @@ def test_damage_among_the_expired_moments_stops_no_expiry(site):
 
 
 @pytest.mark.usefixtures("expiring")
-def test_the_record_of_the_oldest_kept_base_outlasts_later_runs(site):
+def test_record_of_the_oldest_retained_base_backup_survives_later_expiries(site):
     run_twice(site)
     run(site, in_days=2)
     assert site.storage.archived.recorded_oldest_bases() == site.storage.archived.bases()
 
 
-def test_only_old_records_go_and_their_marks_with_them(site, root):
+def test_only_old_records_and_their_marks_are_deleted(site, root):
     site.push("app", b"old")
     (receipt,) = site.files("receipts/*")
     old = [str(receipt.relative_to(root)), "verifications/1-passed", "incoming/old"]
@@ -146,7 +146,7 @@ def test_only_old_records_go_and_their_marks_with_them(site, root):
     assert sorted(plan(site).records_to_delete) == sorted([*old, f"marks/{old[0]}"])
 
 
-def test_a_mark_alone_deletes_no_record_and_a_foreign_file_stays(site):
+def test_expiry_keeps_a_marked_purge_record_and_a_foreign_file(site):
     site.push("app", b"small")
     site.archive.note_purge(id_of("leak"))
     site.archive.mark(record := f"purges/{id_of('leak')}", "damaged")
@@ -159,7 +159,7 @@ def test_a_mark_alone_deletes_no_record_and_a_foreign_file_stays(site):
     assert foreign.exists()
 
 
-def test_the_marks_that_a_killed_run_left_without_their_objects_go(site):
+def test_orphaned_marks_of_a_killed_expiry_are_deleted(site):
     site.push("app", b"small")
     for name in (f"packs/00/{'0' * 64}.0", site.storage.archived.segment_name(99)):
         site.archive.mark(name, "expired")
@@ -179,12 +179,12 @@ def test_a_needed_pack_counts_as_present_if_it_is_unlisted_or_was_marked_as_expi
 
 
 @pytest.mark.usefixtures("expiring")
-def test_the_packs_of_a_purged_repository_are_not_missed(site):
+def test_missing_packs_of_a_purged_repository_do_not_stop_expiry(site):
     purge(site.archive, id_of("app"), site.folder)
     assert plan(site).to_mark
 
 
-def test_a_plan_makes_no_request_for_each_pack(site, monkeypatch):
+def test_planning_makes_no_per_pack_requests(site, monkeypatch):
     site.push("app", b"large", inline=False)
     site.base()
     asked = []
@@ -199,7 +199,7 @@ def test_a_plan_makes_no_request_for_each_pack(site, monkeypatch):
     assert not [name for name in asked if "packs/" in name or name.endswith("/" + "0" * 20)]
 
 
-def test_a_quiet_timeline_stays_while_it_was_in_force_at_the_horizon(site):
+def test_idle_timeline_is_kept_if_it_was_current_at_the_retention_cutoff(site):
     site.push("app", b"small")
     first = site.storage.archived
     site.pass_days(60)
@@ -212,7 +212,7 @@ def test_a_quiet_timeline_stays_while_it_was_in_force_at_the_horizon(site):
     assert starts(first) == [EMPTY]
 
 
-def test_a_superseded_timeline_stays_while_its_own_writes_are_young(site):
+def test_superseded_timeline_is_kept_while_its_writes_are_within_the_retention(site):
     """The second timeline's record dates its beginning long before these writes."""
     site.pass_days(60)
     site.push("app", b"after the takeover")
@@ -224,7 +224,7 @@ def test_a_superseded_timeline_stays_while_its_own_writes_are_young(site):
     assert starts(first) == [EMPTY]
 
 
-def test_a_timeline_keeps_the_packs_of_a_log_only_until_that_has_a_base(site):
+def test_deleted_packs_of_a_timeline_expire_only_once_its_log_has_a_base_backup(site):
     site.push("app", b"small")
     site.next_timeline()
     push_and_delete(site)

@@ -24,7 +24,7 @@ def purged(site, path):
     return purge(site.archive, repository_id, site.folder)
 
 
-def test_the_packs_of_all_moments_and_timelines_go(site):
+def test_purge_deletes_the_packs_of_all_restore_points_and_timelines(site):
     secrets = [b"secret %d" % number for number in range(5)] + [b"together", b"stale"]
     site.push("app", b"stays")
     site.push("leak", secrets[0])
@@ -74,7 +74,7 @@ def test_shared_packs_stay_until_their_last_repository_is_purged(site, inline):
     assert not site.verify().findings
 
 
-def test_lfs_files_go_with_their_last_repository(site):
+def test_shared_lfs_files_are_deleted_when_their_last_repository_is_purged(site):
     site.push("leak", b"pointers")
     site.upload("leak", b"shared")
     forked = site.fork("leak", "fork")  # it lives between two bases
@@ -90,7 +90,7 @@ def test_lfs_files_go_with_their_last_repository(site):
     assert not site.verify().findings
 
 
-def test_an_lfs_file_with_the_bytes_of_a_pack_is_another_object(site):
+def test_purging_a_pack_keeps_an_lfs_file_with_the_same_bytes(site):
     site.push("leak", b"secret", inline=False)
     (pack,) = site.folder.glob("*.pack")
     site.push("app", b"pointers")
@@ -103,7 +103,7 @@ def test_an_lfs_file_with_the_bytes_of_a_pack_is_another_object(site):
     assert not site.verify().findings
 
 
-def test_a_segment_that_cannot_be_rewritten_is_named(site):
+def test_segment_that_cannot_be_rewritten_is_reported(site):
     site.push("leak", b"secret")
     site.delete("leak")
     site.base()
@@ -123,7 +123,7 @@ def test_another_repository_keeps_its_pack_in_a_rewritten_segment(site):
     assert site.restored("app") == {b"stays"}
 
 
-def test_a_refused_push_of_the_same_pack_to_another_repository_does_not_keep_it(site):
+def test_pack_is_purged_although_another_repository_refused_a_push_of_it(site):
     site.push("app", b"stays")
     site.push("app", b"secret", prune_epoch=9)
     site.push("leak", b"secret")
@@ -133,7 +133,7 @@ def test_a_refused_push_of_the_same_pack_to_another_repository_does_not_keep_it(
     assert not site.holds(b"secret")
 
 
-def test_a_large_pack_goes_although_the_listing_lacks_it(site):
+def test_large_pack_is_purged_although_the_store_listing_omits_it(site):
     site.push("leak", b"secret", inline=False)
     site.delete("leak")
 
@@ -142,7 +142,7 @@ def test_a_large_pack_goes_although_the_listing_lacks_it(site):
     assert not site.holds(b"secret")
 
 
-def test_the_pieces_behind_a_lost_piece_go_too(site):
+def test_pack_pieces_after_a_missing_piece_are_purged_too(site):
     site.push("leak", b"secret", inline=False)
     site.delete("leak")
     (first,) = site.files("packs/*/*")
@@ -168,7 +168,7 @@ def test_a_segment_that_expires_during_the_purge_is_not_written_again(site, root
     assert not segment.exists()
 
 
-def test_the_expired_beginning_of_a_log_is_no_damage(site):
+def test_purge_does_not_report_expired_log_segments_as_unreadable(site):
     site.push("leak", b"secret", inline=False)
     site.delete("leak", retention_ms=1000 * DAY_MS)
     site.base()
@@ -180,7 +180,7 @@ def test_the_expired_beginning_of_a_log_is_no_damage(site):
     assert not site.holds(b"secret")
 
 
-def test_a_damaged_older_timeline_is_named_and_stops_no_purge(site):
+def test_damaged_older_timeline_is_reported_and_does_not_stop_the_purge(site):
     site.push("leak", b"secret", inline=False)
     site.delete("leak", retention_ms=DAY_MS)
     site.base()
@@ -209,7 +209,7 @@ def test_nothing_is_purged_in_a_store_that_others_use(site, spoil, cause):
 
 
 @pytest.mark.parametrize("has_start", [True, False])
-def test_a_live_repository_is_not_purged_even_if_only_the_directory_knows_it(site, has_start):
+def test_live_repository_is_not_purged_even_if_only_the_directory_group_lists_it(site, has_start):
     site.push("app", b"stays")
     if not has_start:  # the bases of the storage group are lost, or the first is under way
         site.archive.create(site.storage.archived.truncation_marker)
@@ -231,7 +231,7 @@ def test_a_purge_can_be_repeated_by_id_after_the_repository_has_left_all_states(
     assert KnownRepositories({}, set(), {"1"}).deleted("1") == "1"
 
 
-def test_a_name_must_mean_one_deleted_repository():
+def test_purge_argument_must_identify_exactly_one_deleted_repository():
     known = KnownRepositories({"1": "a", "2": "a", "3": "b", "4": "b", "5": "c"}, {"2", "5"}, set())
     assert (known.deleted("a"), known.deleted("4")) == ("1", "4")
     with pytest.raises(InvalidArgument, match="3, 4"):

@@ -28,7 +28,7 @@ def archive(store):
 
 
 @pytest.mark.parametrize("says_so", [True, False])
-def test_a_store_without_conditional_writes_is_refused_by_name(store, archive, says_so):
+def test_store_without_conditional_writes_is_refused_with_a_clear_error(store, archive, says_so):
     archive.bucket = Bucket(store.url, timeout_s=2)  # the library repeats every 5xx
     store.ignores_conditions = True
     store.refusal = lambda *_: says_so and (501, "NotImplemented")
@@ -66,7 +66,7 @@ def test_a_full_store_gets_no_segment_without_its_pack(store, site, archive):
 
 
 @pytest.mark.parametrize("kind", ["packs/", "states/", "segments/"])
-def test_a_refused_read_is_no_verdict(store, site, kind):
+def test_access_denied_during_verify_is_an_error_and_not_damage(store, site, kind):
     site.push("app", b"one", inline=False)
     site.base()
     store.refusal = lambda _, name: kind in name and (403, "AccessDenied")
@@ -90,7 +90,7 @@ def test_credentials_may_end_with_a_newline(store, monkeypatch):
     assert store.objects()
 
 
-def test_an_old_listing_misleads_neither_expiry_nor_purge(store, site, archive):
+def test_stale_store_listing_misleads_neither_expiry_nor_purge(store, site, archive):
     def run(in_days):
         later_ms = now_ms() + in_days * DAY_MS
         expire(archive, plan_expiry(archive, site.folder, now_ms=later_ms, keep_ms=DAY_MS))

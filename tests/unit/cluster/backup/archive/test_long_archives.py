@@ -32,7 +32,7 @@ def moments(site, monkeypatch):
     return [site.push("app", b"%d" % number) for number in range(100)]
 
 
-def test_no_command_lists_the_log_again_for_each_base(site, archive, listed, tmp_path):
+def test_no_command_lists_the_log_once_per_base_backup(site, archive, listed, tmp_path):
     for day in range(8):
         site.push("app", b"%d" % day)
         site.base()
@@ -47,13 +47,13 @@ def test_no_command_lists_the_log_again_for_each_base(site, archive, listed, tmp
         assert max(listed.values()) <= 2, name
 
 
-def test_an_old_moment_needs_no_listing_of_the_whole_log(site, moments, listed):
+def test_restore_to_an_old_time_does_not_list_the_whole_log(site, moments, listed):
     assert site.restored("app", moments[1]) == {b"0", b"1"}
     assert 0 < len(listed) < 50
     assert len(site.restored("app")) == 100
 
 
-def test_a_lost_folder_of_segments_is_a_hole(site, moments, root):
+def test_lost_folder_of_segments_is_reported_as_missing_entries(site, moments, root):
     log = site.storage.archived
     shutil.rmtree((root / log.segment_name(10)).parent)
     holes = [one.why for one in log.walk(0) if isinstance(one, archived_log.Hole)]

@@ -30,7 +30,7 @@ def backup(root, tmp_path):
     return run
 
 
-def test_list_shows_moments_and_paths(site, backup):
+def test_list_shows_restorable_times_and_repository_paths(site, backup):
     at = time_text(site.work().time_ms)
     (timeline,) = backup("list", "-o", "json")["timelines"]
     (span,) = timeline["restorable"]
@@ -40,7 +40,7 @@ def test_list_shows_moments_and_paths(site, backup):
     assert [one["path"] for one in backup("list", "--repositories", "-o", "json")] == ["app"]
 
 
-def test_verify_names_damage_and_records_its_verdicts(site, backup):
+def test_verify_reports_damage_and_records_its_results(site, backup):
     site.push("team/app", b"large", inline=False)
     assert "passed" in backup("verify", "--repository", "team/app.git")
     flip_byte(pack := site.files("packs/*/*")[0])
@@ -52,7 +52,7 @@ def test_verify_names_damage_and_records_its_verdicts(site, backup):
 @pytest.mark.parametrize(
     "command", [("expire", "--keep", "1d"), ("purge", "gone", "--archive-only")]
 )
-def test_nothing_changes_without_a_yes(site, backup, command):
+def test_nothing_changes_without_confirmation_or_in_a_dry_run(site, backup, command):
     site.work()
     before = site.files()
     assert "would" in backup(*command, "--dry-run", "--yes")
@@ -60,7 +60,7 @@ def test_nothing_changes_without_a_yes(site, backup, command):
     assert site.files() == before
 
 
-def test_an_expiry_that_breaks_off_does_not_say_that_nothing_changed(site, backup):
+def test_interrupted_expiry_is_reported_as_incomplete(site, backup):
     site.work()
     with failpoints.enabled("archive.create.after", "error"):
         assert "not complete" in backup("expire", "--keep", "1d", "--yes", code=EXIT_UNKNOWN)
@@ -68,7 +68,7 @@ def test_an_expiry_that_breaks_off_does_not_say_that_nothing_changed(site, backu
     backup("expire", "--keep", "1d", "--yes")
 
 
-def test_purge_works_without_a_cluster_and_after_a_break(site, backup):
+def test_purge_works_without_a_cluster_and_can_be_rerun_after_a_failure(site, backup):
     site.work()
     purge = ("purge", "--archive-only", "--yes")
     with failpoints.enabled("archive.create.after", "error"):
@@ -96,7 +96,7 @@ def test_a_clock_that_is_ahead_expires_nothing_early(site, backup, monkeypatch):
 @pytest.mark.parametrize(
     "command", ["list", "verify", "expire --keep 9999y", "purge app --archive-only"]
 )
-def test_an_empty_folder_is_no_archive(root, backup, command):
+def test_commands_fail_on_an_empty_folder_and_write_nothing(root, backup, command):
     root.mkdir()
     assert "holds no archive" in backup(*command.split(), code=1)
     assert not list(root.iterdir())
@@ -106,11 +106,11 @@ def test_an_empty_folder_is_no_archive(root, backup, command):
     "command",
     ["list --at now", "verify --all --sample 1", "expire --keep 0", "expire --keep 1d --wait -1"],
 )
-def test_wrong_usage(backup, command):
+def test_wrong_arguments_exit_with_a_usage_error(backup, command):
     backup(*command.split(), code=EXIT_USAGE)
 
 
-def test_the_timers_command_expires(site, root, tmp_path):
+def test_command_of_the_systemd_timer_runs_an_expiry(site, root, tmp_path):
     unit = (Path(__file__).parents[5] / "deploy/systemd/quorepo-expire.service").read_text()
     values = dict(re.findall(r"^Environment=(\w+)=(.*)", unit, re.MULTILINE))
     line = string.Template(re.search(r"^ExecStart=\S+/quorepo (.*)", unit, re.MULTILINE)[1])
@@ -120,7 +120,7 @@ def test_the_timers_command_expires(site, root, tmp_path):
     assert site.archive.marks()
 
 
-def test_verify_does_not_blame_the_archive_for_a_nodes_wrong_rows(site, backup):
+def test_verify_does_not_blame_the_archive_for_a_nodes_corrupt_state(site, backup):
     site.push("app", b"one")
     site.storage.connection.execute("DELETE FROM refs")
     site.base()

@@ -59,7 +59,9 @@ def test_a_bucket_with_object_lock_takes_writes(store, archive):
         Bucket(f"{store.url}&checksum_algorithm=none").create("other", b"")
 
 
-def test_the_printed_policies_allow_each_job_and_no_more(store, site, backup, monkeypatch):
+def test_documented_bucket_policies_allow_each_role_only_what_it_needs(
+    store, site, backup, monkeypatch
+):
     page = PAGE.read_text().replace("company-backups/git", "backup")
     texts = re.findall(r"```json\n(.*?)```", page.replace("company-backups", "backup"), re.S)
     store.policies.update(zip(("node", "expiry"), map(json.loads, texts), strict=True))
@@ -88,7 +90,7 @@ def test_large_objects_pass_a_slow_link(store):
     assert list(parallel_map(bucket.get, names)) == [data] * len(names)
 
 
-def test_seconds_of_slow_down_end_no_command(store, archive):
+def test_read_survives_seconds_of_s3_throttling(store, archive):
     archive.create("timelines/1", b"first")
     until = time.monotonic() + 2
     store.refusal = lambda *_: time.monotonic() < until and (503, "SlowDown")
@@ -102,7 +104,7 @@ def test_the_environment_does_not_override_the_urls_endpoint(store, tmp_path, mo
         assert (list(store.objects()), other.objects()) == (["name"], {})
 
 
-def test_the_bucket_is_never_dropped_from_the_address(store, monkeypatch):
+def test_virtual_hosted_endpoint_without_the_bucket_name_is_refused(store, monkeypatch):
     by_host = "&virtual_hosted_style_request=true"
     assert Bucket(f"{store.url}/backup{by_host}").create("name", b"")
     with pytest.raises(ArchiveRefused, match="must name the bucket"):
@@ -112,7 +114,9 @@ def test_the_bucket_is_never_dropped_from_the_address(store, monkeypatch):
         Bucket(store.url)
 
 
-def test_a_taken_name_may_be_denied_but_a_reader_is_no_writer(store, archive, monkeypatch):
+def test_access_denied_is_accepted_for_an_existing_key_but_not_for_all_writes(
+    store, archive, monkeypatch
+):
     store.denies_taken_names = True
     archive.bucket.check_conditional_writes()
     assert [archive.create("name"), archive.create("name")] == [True, False]
@@ -124,7 +128,9 @@ def test_a_taken_name_may_be_denied_but_a_reader_is_no_writer(store, archive, mo
 @pytest.mark.parametrize(
     "line", ["list", "verify", "expire --keep 9d --yes", "purge app --archive-only --yes"]
 )
-def test_mistakes_are_named_and_are_no_outage(store, backup, tmp_path, monkeypatch, line):
+def test_wrong_bucket_folder_or_credentials_are_reported_as_errors_not_outages(
+    store, backup, tmp_path, monkeypatch, line
+):
     assert "bucket does not exist" in backup(line, EXIT_FAILED, store.url.replace("//b", "//p"))
     assert "folder does not exist" in backup(line, EXIT_FAILED, str(tmp_path / "mistyped"))
     for keys in (("outsider",), ("operator", "mistyped")):
@@ -132,7 +138,7 @@ def test_mistakes_are_named_and_are_no_outage(store, backup, tmp_path, monkeypat
         assert "credentials are wrong" in backup(line, EXIT_FAILED)
 
 
-def test_a_node_names_a_missing_bucket_to_all_and_its_url_only_to_admins(store):
+def test_missing_bucket_is_reported_to_all_users_and_its_url_only_to_admins(store):
     with pytest.raises(ArchiveRefused) as caught:
         Bucket(store.url.replace("//backup", "//hidden")).get("timelines/1")
     problem = _problem_of(caught.value, "s3://hidden")
@@ -141,19 +147,19 @@ def test_a_node_names_a_missing_bucket_to_all_and_its_url_only_to_admins(store):
     assert "hidden" not in problem.next_step
 
 
-def test_cold_storage_is_named(store, site, backup):
+def test_objects_in_cold_storage_are_reported(store, site, backup):
     site.push("app", b"large", inline=False)
     store.cold = set(store.objects("packs"))
     assert "cold storage" in backup("verify", EXIT_FAILED)
 
 
-def test_missing_credentials_are_named():
+def test_missing_credentials_are_reported():
     """The words are those of the library's source; no test lets it look for credentials."""
     error = OSError("Error performing PUT http://host/latest/api/token in 1s - HTTP error")
     assert re.search("no credentials.*export-credentials", str(store_error("cannot read", error)))
 
 
-def test_an_expired_session_is_named_although_a_head_request_gets_no_body(store, backup):
+def test_expired_session_is_reported_although_a_head_response_has_no_body(store, backup):
     store.refusal = lambda *_: (400, "ExpiredToken")
     assert "have expired" in backup("expire --keep 9d --yes", EXIT_FAILED)
 
@@ -168,7 +174,7 @@ class _Absent(BaseHTTPRequestHandler):
         pass
 
 
-def test_an_untrusted_certificate_is_named_with_a_way_to_trust_it(tmp_path, monkeypatch):
+def test_untrusted_certificate_is_reported_with_a_way_to_trust_it(tmp_path, monkeypatch):
     issued = issue_listener_certificate(authority(), ["127.0.0.1"], now(), timedelta(days=1))
     (tmp_path / "own.pem").write_bytes(issued.certificate_pem + issued.key_pem)
     (tmp_path / "ca.pem").write_bytes(authority().certificate_pem)
@@ -193,7 +199,7 @@ def test_an_untrusted_certificate_is_named_with_a_way_to_trust_it(tmp_path, monk
 
 
 @pytest.mark.parametrize("name", ["missing", "empty"])
-def test_a_ca_file_without_certificates_is_named(tmp_path, monkeypatch, name):
+def test_ca_file_without_certificates_is_reported(tmp_path, monkeypatch, name):
     (tmp_path / "empty").touch()
     use_keys(monkeypatch, "operator")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / name))
@@ -203,7 +209,7 @@ def test_a_ca_file_without_certificates_is_named(tmp_path, monkeypatch, name):
         Bucket("s3://backup?endpoint=https://127.0.0.1:1")
 
 
-def test_a_refused_port_is_named_and_counts_as_an_outage(monkeypatch):
+def test_refused_connection_is_reported_as_an_outage(monkeypatch):
     use_keys(monkeypatch, "operator")
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -213,7 +219,7 @@ def test_a_refused_port_is_named_and_counts_as_an_outage(monkeypatch):
     assert not isinstance(caught.value, ArchiveRefused)
 
 
-def test_an_unknown_host_is_named():
+def test_unknown_host_is_reported():
     """The words are those of the library."""
     why = "failed to lookup address information: Name or service not known"
     debug = f'ConnectError(\n "dns error",\n Custom {{\n kind: Uncategorized,\n error: "{why}",'
@@ -225,7 +231,7 @@ def test_an_unknown_host_is_named():
     ("code", "is_refusal"),
     [("InvalidIdentityToken", True), ("AccessDenied", True), ("IDPCommunicationError", False)],
 )
-def test_a_refused_role_is_named(code, is_refusal):
+def test_refused_role_is_reported(code, is_refusal):
     """The words are those of the library for an answer of STS."""
     answer = '<ErrorResponse xmlns="https://sts.amazonaws.com/doc/2011-06-15/"><Error>'
     error = OSError(f"Error performing POST REDACTED: {answer}<Code>{code}</Code></Error>")
@@ -233,7 +239,7 @@ def test_a_refused_role_is_named(code, is_refusal):
     assert isinstance(named, ArchiveRefused) == ("refuses the role" in str(named)) == is_refusal
 
 
-def test_a_full_store_is_named():
+def test_full_store_is_reported():
     with pytest.raises(OSError, match="No space") as caught:
         Path("/dev/full").write_bytes(b"piece")
     assert store_error("cannot write", caught.value).cause == "the store is full"

@@ -80,13 +80,13 @@ def work(group, rng, steps):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_every_moment_comes_back_as_it_was(group, seed):
+def test_every_point_in_time_is_restored_exactly(group, seed):
     for moment, had in work(group, random.Random(seed), 25).items():
         assert restored(group, moment) == had
 
 
 @pytest.mark.parametrize("harm", [flip_byte, os.unlink])
-def test_harm_to_any_object_is_survived_or_reported(group, root, harm):
+def test_damage_to_any_object_is_tolerated_or_reported(group, root, harm):
     work(group, random.Random(1), 16)
     outcomes = []
     for path in files(root):
@@ -101,7 +101,7 @@ def test_harm_to_any_object_is_survived_or_reported(group, root, harm):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_base_heals_a_half_deleted_archive(group, root, seed):
+def test_new_base_backup_repairs_a_half_deleted_archive(group, root, seed):
     rng = random.Random(seed)
     work(group, rng, 20)
     for path in rng.sample(found := files(root), len(found) // 2):
@@ -110,7 +110,7 @@ def test_a_base_heals_a_half_deleted_archive(group, root, seed):
     assert restored(group) == now(group)
 
 
-def test_an_empty_listing_loses_nothing(group, monkeypatch):
+def test_restore_and_archiving_work_when_the_store_returns_empty_listings(group, monkeypatch):
     work(group, random.Random(0), 12)
     monkeypatch.setattr(group.archived.archive.bucket, "listing", lambda *_: iter(()))
     assert restored(group) == now(group)
@@ -130,7 +130,7 @@ def test_a_merged_pack_is_archived_only_above_parts_max(group, root):
     assert len(files(root / "packs")) == 1
 
 
-def test_a_gap_is_reported_until_a_base_closes_it(group):
+def test_gap_is_reported_until_a_base_backup_closes_it(group):
     push(group, b"a")
     group.write_segment()
     push(group, b"b")
@@ -146,7 +146,7 @@ def test_a_gap_is_reported_until_a_base_closes_it(group):
         assert rebuilt.missing == "the entries 2 to 3 of log/1/1 were never archived"
 
 
-def test_a_moment_before_the_first_base_is_refused(group, root):
+def test_restore_to_a_time_before_the_first_base_backup_is_refused(group, root):
     push(group, b"a")
     group.chain.skip_to(1)
     stamp = group.write_base().stamp
@@ -157,7 +157,7 @@ def test_a_moment_before_the_first_base_is_refused(group, root):
         group.rebuilt()
 
 
-def test_a_marked_pack_is_written_again_in_pieces(group, archive, root, monkeypatch):
+def test_pack_marked_as_expired_is_uploaded_again_in_pieces(group, archive, root, monkeypatch):
     monkeypatch.setattr(blob_copies, "PIECE_BYTES", 4)
     blob = Blob.of_pack(push(group, b"many pieces", inline=False))
     group.write_segment()

@@ -16,7 +16,7 @@ KEY, OTHER = bytes(range(32)), bytes(32)
 
 @pytest.mark.parametrize("keys", [[], [KEY]])
 @pytest.mark.parametrize("compress", [False, True])
-def test_every_flipped_byte_and_every_cut_is_damage(keys, compress):
+def test_every_flipped_byte_and_every_truncation_is_detected(keys, compress):
     sealer = Sealer(keys)
     sealed = sealer.seal("name", b"body", compress=compress)
     assert sealer.open("name", sealed) == b"body"
@@ -28,7 +28,7 @@ def test_every_flipped_byte_and_every_cut_is_damage(keys, compress):
         sealer.open("another name", sealed)
 
 
-def test_a_mended_checksum_does_not_move_an_encrypted_object():
+def test_renamed_encrypted_object_is_detected_even_with_a_recomputed_checksum():
     sealed = Sealer([KEY]).seal("name", b"body", compress=False)[:-4]
     with pytest.raises(ArchiveDamaged, match="changed after encryption"):
         Sealer([KEY]).open("other", sealed + sealing._check(b"other", sealed))
@@ -42,7 +42,7 @@ def test_a_mended_checksum_does_not_move_an_encrypted_object():
         ([], [KEY], "not encrypted"),
     ],
 )
-def test_a_wrong_key_is_not_called_damage(written, given, told):
+def test_wrong_key_is_not_reported_as_damage(written, given, told):
     with pytest.raises(ArchiveUnusable, match=told):
         Sealer(given).open("name", Sealer(written).seal("name", b"body", compress=True))
 
@@ -52,12 +52,12 @@ def test_the_advice_for_a_missing_key_keeps_the_other_keys():
         Sealer([OTHER]).open("name", Sealer([KEY]).seal("name", b"body", compress=True))
 
 
-def test_the_first_key_writes_and_every_key_reads():
+def test_first_key_encrypts_and_every_key_decrypts():
     sealed = Sealer([KEY, OTHER]).seal("name", b"body", compress=True)
     assert Sealer([KEY]).open("name", sealed) == Sealer([OTHER, KEY]).open("name", sealed)
 
 
-def test_a_newer_format_is_refused_by_name(monkeypatch):
+def test_newer_format_is_refused_with_advice_to_upgrade(monkeypatch):
     with monkeypatch.context() as newer:
         newer.setattr(sealing, "FORMAT_VERSION", 2)
         sealed = Sealer().seal("name", b"body", compress=True)
@@ -66,7 +66,7 @@ def test_a_newer_format_is_refused_by_name(monkeypatch):
 
 
 @pytest.mark.parametrize("keys", [[], [KEY]])
-def test_only_an_archive_without_a_key_shows_content(group, archive, root, keys):
+def test_only_an_unencrypted_archive_contains_plaintext(group, archive, root, keys):
     archive.sealer = Sealer(keys)
     group.push(update("refs/heads/main", 1), packs=[group.pack(b"trade secret")])
     group.write_segment()
@@ -84,20 +84,20 @@ def key_file(folder, text, mode=0o600, encoding="utf-8"):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])
-def test_keys_as_people_save_them(tmp_path, encoding):
+def test_key_file_may_have_bom_crlf_comments_hex_or_base64(tmp_path, encoding):
     text = f"\ufeff{KEY.hex().upper()} \r\n\r\n# before\r\n{base64.b64encode(OTHER).decode()}"
     assert read_keys(key_file(tmp_path, text, encoding=encoding)) == [KEY, OTHER]
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le"])
-def test_a_key_file_that_cannot_be_decoded_is_not_called_a_lost_key(tmp_path, encoding):
+def test_undecodable_key_file_is_not_reported_as_a_lost_key(tmp_path, encoding):
     with pytest.raises(ConfigError, match="save it as UTF-8") as refusal:
         read_keys(key_file(tmp_path, f"# clé\n{KEY.hex()}", encoding=encoding))
     assert "no copy" not in str(refusal.value)
 
 
 @pytest.mark.parametrize("text", ["", "my passphrase", KEY.hex()[:32], "z" * 64])
-def test_a_file_without_a_key_tells_how_to_make_one(tmp_path, text):
+def test_error_for_a_key_file_without_a_key_explains_how_to_generate_one(tmp_path, text):
     with pytest.raises(ConfigError, match="openssl rand"):
         read_keys(key_file(tmp_path, text))
 
@@ -107,7 +107,7 @@ def test_a_key_that_all_may_read_is_refused(tmp_path):
         read_keys(key_file(tmp_path, KEY.hex(), 0o644))
 
 
-def test_a_lost_key_gets_advice_that_keeps_the_archive(tmp_path):
+def test_lost_key_error_explains_how_to_recover(tmp_path):
     with pytest.raises(ConfigError, match=r"from another node.*If no copy is left"):
         read_keys(tmp_path / "lost")
     sealer, other = Sealer([KEY]), Sealer([OTHER])

@@ -29,7 +29,7 @@ def test_root_leaves_no_file_in_another_users_archive(site, root, tmp_path, line
     assert sorted(root.rglob("*")) == before
 
 
-def test_a_server_that_maps_all_users_to_one_takes_every_writer(site, archive, monkeypatch):
+def test_writes_succeed_on_a_file_server_that_maps_all_users_to_one(site, archive, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 54321)
     assert archive.create("name")
 
@@ -55,7 +55,7 @@ def test_nothing_is_written_to_a_bare_mount_point(root, monkeypatch):
     assert bucket.create("name", b"")
 
 
-def test_the_fence_sees_a_successor_whose_name_is_cached_as_absent(archive, root, monkeypatch):
+def test_takeover_is_detected_despite_a_stale_negative_lookup_cache(archive, root, monkeypatch):
     claim(archive, Timeline(number=1, cluster_id="old"))
     ask = TakeoverCheck(root.as_uri(), None, 0)
     known = ask(FenceRecord("old"))

@@ -11,7 +11,7 @@ from quorepo.storage.errors import InvalidArgument
 @pytest.mark.parametrize(
     "text", ["/mnt/a b", "file:///mnt/a%20b/", "file://localhost/mnt/a b", " FILE:/mnt/a b\n"]
 )
-def test_a_folder_in_any_spelling(text):
+def test_all_spellings_of_a_folder_parse_to_the_same_url(text):
     assert StoreUrl.parse(text) == StoreUrl("file:///mnt/a%20b", {}, Path("/mnt/a b"))
 
 
@@ -42,7 +42,7 @@ def test_plain_http_needs_loopback_or_consent(options, allowed):
         ("s3://[", "s3://BUCKET"),
     ],
 )
-def test_a_wrong_url_names_the_next_step_and_no_secret(text, told):
+def test_invalid_url_error_gives_advice_and_leaks_no_secret(text, told):
     with pytest.raises(InvalidArgument, match=told) as refused:
         StoreUrl.parse(text)
     assert "hunter2" not in str(refused.value)

@@ -142,7 +142,7 @@ def test_each_kind_of_request_is_retried(store, fault):
         assert failed
 
 
-def test_a_mark_under_retention_need_not_be_renewed(store):
+def test_renewing_a_mark_tolerates_a_retention_error_but_not_access_denied(store):
     archive = Archive.open(store.url)
     store.refusal = lambda *_: (403, "RetentionPolicyNotMet")
     archive.renew_mark("name", "purged")
@@ -152,7 +152,7 @@ def test_a_mark_under_retention_need_not_be_renewed(store):
         archive.renew_mark("name", "purged")
 
 
-def test_a_retried_write_knows_its_object_in_a_store_that_denies_taken_names(store):
+def test_retried_create_recognizes_its_own_object_if_the_store_denies_overwrites(store):
     store.denies_taken_names, bucket = True, Bucket(store.url)
     for data, is_own in ((b"own", True), (b"other", False)):
         fail_once(store, "late reset")
@@ -172,7 +172,7 @@ def test_a_retry_does_not_mislead_the_check_for_conditional_writes(store, root, 
         Bucket(store.url).check_conditional_writes()
 
 
-def test_a_listing_continues_behind_its_last_page(store, root):
+def test_interrupted_listing_resumes_after_its_last_page(store, root):
     names = [f"a/{number:04}" for number in range(1010)]
     (root / "a").mkdir(parents=True)
     for name in names:
@@ -190,7 +190,7 @@ def test_a_listing_continues_behind_its_last_page(store, root):
 
 
 @pytest.mark.parametrize("fault", ["reset", "silence"])
-def test_a_lasting_fault_is_an_outage(store, fault):
+def test_persistent_fault_is_reported_as_an_outage(store, fault):
     store.fault = lambda *_: fault
     with pytest.raises(ArchiveUnavailable) as caught:
         Bucket(store.url, timeout_s=1).delete("name")
@@ -236,7 +236,7 @@ def azure(monkeypatch):
 
 
 @pytest.mark.parametrize("status", [500, 503, 401, 403])
-def test_a_status_within_a_batch_deletion_counts_like_any_other(azure, status):
+def test_batch_delete_retries_a_5xx_and_fails_on_a_4xx(azure, status):
     azure.statuses, is_refusal = [status, 202], status < 500
     with pytest.raises(ArchiveRefused) if is_refusal else contextlib.nullcontext():
         Bucket(azure.url).delete("name")
@@ -250,7 +250,7 @@ def test_an_azure_key_may_end_with_a_newline(azure, monkeypatch):
     assert not azure.statuses
 
 
-def test_a_malformed_azure_key_or_a_missing_account_is_no_outage(azure, monkeypatch):
+def test_malformed_azure_key_or_missing_account_is_a_refusal_not_an_outage(azure, monkeypatch):
     with pytest.raises(ArchiveRefused, match="account_name"):
         Bucket(azure.url.replace("account_name=example&", ""))
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", "not base64")
@@ -258,7 +258,7 @@ def test_a_malformed_azure_key_or_a_missing_account_is_no_outage(azure, monkeypa
         Bucket(azure.url)
 
 
-def test_a_refused_workload_identity_is_no_outage(azure, tmp_path, monkeypatch):
+def test_refused_workload_identity_is_a_refusal_not_an_outage(azure, tmp_path, monkeypatch):
     monkeypatch.delenv("AZURE_STORAGE_ACCOUNT_KEY")
     monkeypatch.setenv("AZURE_CREDENTIAL_TYPE", "workload_identity")  # and never the machine's
     monkeypatch.setenv("AZURE_AUTHORITY_HOST", azure.address)
@@ -273,7 +273,7 @@ def test_a_refused_workload_identity_is_no_outage(azure, tmp_path, monkeypatch):
         Bucket(azure.url).get("name")
 
 
-def test_a_malformed_google_key_is_no_outage(tmp_path, monkeypatch):
+def test_malformed_google_key_is_a_refusal_not_an_outage(tmp_path, monkeypatch):
     """Opening a bucket sends no request."""
     key = {"type": "service_account", "private_key": "x", "private_key_id": "1", "client_email": ""}
     (tmp_path / "key.json").write_text(json.dumps(key))
@@ -291,5 +291,5 @@ def test_a_malformed_google_key_is_no_outage(tmp_path, monkeypatch):
         ("Error performing token request: … status code: 503 Service Unavailable", False),
     ],
 )
-def test_a_refusal_of_a_key_service_is_no_outage(words, is_refusal):
+def test_key_service_denial_is_a_refusal_not_an_outage(words, is_refusal):
     assert isinstance(store_error("cannot read", OSError(words)), ArchiveRefused) == is_refusal

@@ -23,7 +23,7 @@ def told(report):
     return "\n".join(finding.text for finding in report.findings)
 
 
-def test_stray_files_are_no_damage_and_stop_no_expiry(site):
+def test_stray_files_are_not_reported_as_damage_and_do_not_stop_expiry(site):
     site.work()
     site.archive.note_purge(id_of("unknown"))
     site.archive.create("leases/1/30000")
@@ -48,7 +48,7 @@ def test_stray_files_are_no_damage_and_stop_no_expiry(site):
     assert b"last" in site.restored("app")
 
 
-def test_the_scope_chooses_the_repositories(site):
+def test_scope_selects_which_repositories_are_verified(site):
     for path in ("a", "b", "c"):
         site.push(path, path.encode())
     reports = [site.verify(scope) for scope in (ALL, Scope(), Scope(2), Scope(path="b"))]
@@ -58,7 +58,7 @@ def test_the_scope_chooses_the_repositories(site):
         site.verify(Scope(path="d"))
 
 
-def test_a_flipped_byte_in_any_object_fails_and_is_named(site, root):
+def test_flipped_byte_in_any_object_fails_verification_and_is_reported(site, root):
     site.work()
     site.archive.note_purge("f" * 32)
     assert not site.verify(record=True).findings
@@ -76,7 +76,9 @@ def test_a_flipped_byte_in_any_object_fails_and_is_named(site, root):
 @pytest.mark.parametrize(
     "seed", [0, 3, *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 16))]
 )
-def test_a_base_heals_the_present_and_lost_moments_are_still_told(site, harm, seed):
+def test_new_base_backup_repairs_the_latest_state_and_older_losses_are_still_reported(
+    site, harm, seed
+):
     site.work()
     files = [path for path in site.files() if path.stat().st_size]
     for path in random.Random(seed).sample(files, len(files) // 2):
@@ -90,7 +92,7 @@ def test_a_base_heals_the_present_and_lost_moments_are_still_told(site, harm, se
 
 
 @pytest.mark.parametrize("holder", ["1/segments/*/*", "packs/*/*", "lfs/*/*"])
-def test_one_trial_finds_damage_that_only_damaged_records_name(site, holder):
+def test_one_verify_also_finds_damaged_objects_referenced_only_by_damaged_records(site, holder):
     """Else the next base would still count on the object."""
     for content, inline in ((b"large", False), (b"small", True), (b"last", True)):
         site.push("app", content, inline=inline)
@@ -108,7 +110,7 @@ def test_one_trial_finds_damage_that_only_damaged_records_name(site, holder):
 
 
 @pytest.mark.parametrize("kind", ["packs", "lfs"])
-def test_a_finding_names_repositories_and_moments(site, kind):
+def test_finding_lists_the_affected_repositories_and_time_range(site, kind):
     site.push("other", b"other")
     pushed = site.push("app", b"large", inline=False)
     if kind == "lfs":
@@ -123,7 +125,7 @@ def test_a_finding_names_repositories_and_moments(site, kind):
     assert not site.verify().findings
 
 
-def test_a_base_that_its_log_does_not_give_fails(site):
+def test_base_backup_that_differs_from_the_replayed_log_fails_verification(site):
     site.push("app", b"one")
     site.storage.connection.execute("DELETE FROM refs")
     site.base()
@@ -139,7 +141,7 @@ def test_a_base_that_its_log_does_not_give_fails(site):
         ({"ref_updates": [update("refs/heads/main", 7)]}, "07 is referred to and not stored"),
     ],
 )
-def test_sound_objects_with_wrong_content_fail(site, fields, text):
+def test_objects_with_valid_checksums_but_wrong_content_fail_verification(site, fields, text):
     site.push("app", b"one")
     site.push("app", b"two", **fields)
     (finding,) = site.verify(Scope()).findings
@@ -147,7 +149,7 @@ def test_sound_objects_with_wrong_content_fail(site, fields, text):
     assert text in finding.text
 
 
-def test_a_log_that_grows_meanwhile_is_whole(site, monkeypatch):
+def test_log_that_grows_during_verification_passes(site, monkeypatch):
     site.push("app", b"one")
     listing = site.archive.bucket.listing
 
@@ -160,14 +162,14 @@ def test_a_log_that_grows_meanwhile_is_whole(site, monkeypatch):
     assert not site.verify().findings
 
 
-def test_a_full_disk_is_no_verdict(site, tmp_path):
+def test_full_scratch_disk_raises_an_error_instead_of_failing_verification(site, tmp_path):
     site.push("app", b"one")
     with pytest.raises(StorageFull):
         verify(site.archive, ALL, tmp_path, DiskReserve(tmp_path, 1 << 60).check_new)
 
 
 @pytest.mark.parametrize("read_max", [0, 500])
-def test_a_closed_gap_is_listed_and_fails_nothing(site, monkeypatch, read_max):
+def test_gap_closed_by_a_base_backup_is_listed_and_passes_verification(site, monkeypatch, read_max):
     monkeypatch.setattr(overview, "_READ_SEGMENTS_MAX", read_max)
     before = site.push("app", b"one")
     site.pass_days(1)
@@ -183,7 +185,7 @@ def test_a_closed_gap_is_listed_and_fails_nothing(site, monkeypatch, read_max):
     assert [last for _, last in view.spans[:-1]] == [before.time_ms + 1]  # by its receipt
 
 
-def test_a_purged_repository_that_is_in_use_fails(site, root):
+def test_purged_repository_that_is_still_in_use_fails_verification(site, root):
     site.push("app", b"content")
     site.archive.note_purge(id_of("app"))
     note, now_s = root / "purges" / id_of("app"), site.groups[1].log.now_ms / 1000
@@ -194,14 +196,14 @@ def test_a_purged_repository_that_is_in_use_fails(site, root):
     assert "app is in use" in told(report)
 
 
-def test_a_timeline_whose_node_has_not_started_gets_no_verdict(site):
+def test_verifying_a_timeline_with_nothing_archived_raises_not_found(site):
     site.push("app", b"content")
     site.next_timeline()
     with pytest.raises(NotFound, match="archived nothing yet"):
         site.verify()
 
 
-def test_a_first_entry_without_a_time_is_not_the_oldest_moment(group, archive):
+def test_first_entry_without_a_timestamp_does_not_set_the_oldest_restorable_time(group, archive):
     for name in ("a", "b"):
         group.push(update(f"refs/heads/{name}", 1))
     entries = group.log.entries

@@ -31,7 +31,7 @@ def rewind(site, before):
     return to_ms
 
 
-def test_each_moment_is_right_or_refused(site, before):
+def test_restore_after_a_time_rewind_is_exact_or_refused(site, before):
     to_ms = rewind(site, before)
     after = site.push("app", b"after")
     site.push("app", b"last")
@@ -46,12 +46,12 @@ def test_each_moment_is_right_or_refused(site, before):
     assert not site.verify().findings
 
 
-def test_without_the_command_a_restore_says_what_it_leaves_out(site, before):
+def test_restore_warns_about_future_dated_entries_until_time_is_rewound(site, before):
     with site.storage.rebuilt(Moment(now_ms())) as rebuilt:
         assert "dates them in the future" in rebuilt.time_warning
 
 
-def test_a_base_from_the_future_expires_in_its_turn(site, before):
+def test_future_dated_base_backup_expires_in_log_order(site, before):
     rewind(site, before)
     site.base()
     site.pass_days(0)
@@ -62,13 +62,13 @@ def test_a_base_from_the_future_expires_in_its_turn(site, before):
     assert site.restored("app") == {b"before", b"during"}
 
 
-def test_a_verification_from_the_future_hides_no_failure(archive):
+def test_future_dated_verification_does_not_hide_a_failed_one(archive):
     archive.create(f"verifications/{now_ms() + 30 * DAY_MS}-passed")
     archive.create("verifications/7-failed")
     assert last_verification(archive) == (7, False)
 
 
-def test_a_receipt_from_the_future_promises_nothing(site):
+def test_future_dated_receipt_does_not_extend_the_restorable_time(site):
     moment = site.push("app", b"last")
     site.pass_days(365)
     site.flush()

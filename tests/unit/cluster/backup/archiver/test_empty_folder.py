@@ -73,7 +73,9 @@ def unmount(root, *, is_mount_point=True):
 @pytest.mark.parametrize("way_out", ["mount", "base"])
 @pytest.mark.parametrize("is_mount_point", [True, False], ids=["empty", "missing"])
 @pytest.mark.parametrize("witness", ["process", "disk", "peer", "peer's progress"])
-def test_nothing_is_written_until_the_mount_or_a_base(node, root, witness, is_mount_point, way_out):
+def test_emptied_folder_gets_no_writes_until_it_is_remounted_or_a_base_is_requested(
+    node, root, witness, is_mount_point, way_out
+):
     process = Process(node, root)
     assert process.now() == "done"
     mount = unmount(root, is_mount_point=is_mount_point)
@@ -98,7 +100,7 @@ def test_nothing_is_written_until_the_mount_or_a_base(node, root, witness, is_mo
     node.check_restores()
 
 
-def test_the_mount_returns_without_a_gap_and_the_progress_stays_known(node, root):
+def test_temporary_unmount_leaves_no_gap_and_keeps_the_progress(node, root):
     process = Process(node, root)
     process.now()
     led, mount = process.archiver._current(1), unmount(root)
@@ -114,7 +116,7 @@ def test_the_mount_returns_without_a_gap_and_the_progress_stays_known(node, root
     assert not led.progress().gap
 
 
-def test_a_base_that_was_asked_for_before_the_mount_vanished_confirms_nothing(node, root):
+def test_base_backup_requested_before_an_unmount_does_not_write_to_the_empty_folder(node, root):
     process, mounts = Process(node, root), []
     process.now()
 
@@ -141,7 +143,7 @@ def test_a_mount_that_vanishes_within_a_write_leaves_no_object(node, root, monke
     assert not [path for path in root.rglob("*") if path.is_file()]
 
 
-def test_a_peers_archive_at_another_url_does_not_hold_up_a_new_folder(node, tmp_path):
+def test_peers_archive_at_another_url_does_not_block_a_new_folder(node, tmp_path):
     node.reported.views.add(backup={"url": "file:///former", "had_archive": True})
     assert Process(node, tmp_path / "new").now() == "done"
 
@@ -149,7 +151,9 @@ def test_a_peers_archive_at_another_url_does_not_hold_up_a_new_folder(node, tmp_
 @pytest.mark.parametrize(
     "line", ["verify --all", "expire --keep 1d --yes", "purge app --archive-only --yes"]
 )
-def test_a_command_writes_nothing_to_an_empty_folder_and_advises_no_base(root, tmp_path, line):
+def test_command_on_an_empty_folder_fails_without_writing_or_advising_a_base_backup(
+    root, tmp_path, line
+):
     root.mkdir()
     result = runner(tmp_path, "")("backup", *line.split(), "--from", str(root), QUOREPO_TOKEN=None)
     assert result.exit_code == 1
@@ -157,7 +161,7 @@ def test_a_command_writes_nothing_to_an_empty_folder_and_advises_no_base(root, t
     assert not list(root.iterdir())
 
 
-def test_a_node_remembers_its_locations_over_an_upgrade_a_move_and_a_recovery(tmp_path):
+def test_node_remembers_archive_locations_across_upgrade_move_and_recovery(tmp_path):
     released = {"cluster_id": "old", "location": "file:///a", "timeline": 1, "superseded_by": 0}
     (tmp_path / "standing.json").write_bytes(encode_checked(released))
     assert FenceRecord.archive_locations(tmp_path) == {"file:///a"}
@@ -167,7 +171,7 @@ def test_a_node_remembers_its_locations_over_an_upgrade_a_move_and_a_recovery(tm
     assert FenceRecord.archive_locations(tmp_path) == {"file:///a", "file:///b"}
 
 
-async def test_the_core_saves_a_new_archive_before_it_answers_the_archiver(tmp_path):
+async def test_core_persists_that_an_archive_exists_before_it_answers_the_archiver(tmp_path):
     status = SimpleNamespace(
         role="leader", leader="n1", term=1, commit_index=0, applied_index=0, first_index=1
     )

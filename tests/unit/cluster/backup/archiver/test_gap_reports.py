@@ -180,7 +180,7 @@ def test_a_gap_that_a_former_leader_writes_during_a_base_is_reported(leader, mon
     assert leader.gaps() == ["info"]
 
 
-def test_bases_carry_a_gap_only_while_it_is_reported(leader, archive, monkeypatch):
+def test_base_backups_record_a_gap_only_while_it_is_reported(leader, archive, monkeypatch):
     leader.play("upload base outage compaction back upload base base")
     monkeypatch.setattr(led_group, "now_ms", lambda: now_ms() + GAP_SHOWN_MS)
     leader.play("push upload base restart")
@@ -211,7 +211,7 @@ def test_an_archive_that_begins_late_has_no_gap(leader, tmp_path, why):
     assert leader.feed.describe().groups[1].progress.base_name
 
 
-def test_an_outage_that_the_journal_outlasts_is_no_gap(leader):
+def test_outage_leaves_no_gap_if_the_journal_still_has_the_entries(leader):
     leader.play("upload base push push")
     leader.node.first_index = leader.node.read_index(1) - 1
     leader.upload()
@@ -221,7 +221,7 @@ def test_an_outage_that_the_journal_outlasts_is_no_gap(leader):
         assert not leader.gaps(), event
 
 
-def test_an_outdated_saved_progress_counts_only_if_the_archiver_hangs(leader, monkeypatch):
+def test_outdated_saved_progress_warns_of_a_gap_only_if_the_archiver_hangs(leader, monkeypatch):
     leader.play("upload compaction")
     leader._start()
     leader.base()  # it does nothing before the first upload

@@ -129,7 +129,7 @@ def test_an_idle_cluster_asks_the_store_once_in_each_interval(leader, requests):
     assert requests == [f"exists {leader.log.segment_name(2)}"] * 2
 
 
-def test_an_idle_cluster_notices_that_a_copy_continues_its_archive(leader):
+def test_idle_cluster_detects_that_a_cluster_copy_writes_to_its_archive(leader):
     leader.let_a_copy_write(2)
 
     with pytest.raises(OtherHistory):
@@ -137,7 +137,7 @@ def test_an_idle_cluster_notices_that_a_copy_continues_its_archive(leader):
     assert leader.upload.index == 0
 
 
-def test_no_receipt_vouches_for_a_segment_that_a_copy_wrote_first(leader):
+def test_no_receipt_is_written_for_a_segment_that_a_cluster_copy_wrote_first(leader):
     leader.let_a_copy_write(2)
     leader.write()
 
@@ -182,7 +182,7 @@ def test_a_new_leader_continues_after_a_gap_that_is_longer_than_a_segment(leader
     assert len(leader.gaps) == 1
 
 
-def test_a_later_timeline_archives_its_own_entries_and_rewinds_only(leader):
+def test_new_timeline_archives_only_its_own_entries_and_time_rewinds(leader):
     leader.rewind(1)
     leader.node.machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
     leader.take_over(timeline=2)
@@ -196,7 +196,7 @@ def test_a_later_timeline_archives_its_own_entries_and_rewinds_only(leader):
     assert [stamp.log_index for stamp in leader.log.rewinds()] == [index]
 
 
-def test_a_rewind_is_noted_once_and_before_its_segment(leader, requests):
+def test_time_rewind_is_recorded_once_and_before_its_segment(leader, requests):
     leader.rewind(1)
     leader.step()
     leader.write()
@@ -206,7 +206,7 @@ def test_a_rewind_is_noted_once_and_before_its_segment(leader, requests):
     assert created == ["rewinds", "segments", "segments"]
 
 
-def test_the_next_receipt_replaces_lost_notes_of_purges_and_rewinds(leader, archive, root):
+def test_lost_purge_and_rewind_records_are_rewritten_with_the_next_receipt(leader, archive, root):
     leader.purge(FIRST)
     index = leader.rewind(1)
     leader.step()
@@ -219,7 +219,9 @@ def test_the_next_receipt_replaces_lost_notes_of_purges_and_rewinds(leader, arch
     assert [stamp.log_index for stamp in leader.log.rewinds()] == [index]
 
 
-def test_many_notes_of_purges_are_checked_less_often(leader, archive, root, monkeypatch):
+def test_purge_records_are_checked_less_often_when_there_are_many(
+    leader, archive, root, monkeypatch
+):
     monkeypatch.setattr(log_upload, "_FEW_PURGES", 0)
     monkeypatch.setattr(log_upload, "_RECHECK_S_PER_PURGE", HOUR_S)
     leader.purge(FIRST)
@@ -234,7 +236,7 @@ def test_many_notes_of_purges_are_checked_less_often(leader, archive, root, monk
     assert archive.purged() == {FIRST}
 
 
-def test_a_leader_lists_the_notes_of_purges_once_and_writes_only_new_ones(leader, requests):
+def test_leader_lists_purge_records_once_and_writes_only_new_ones(leader, requests):
     def about_purges():
         leader.upload.archive_up_to(leader.node.read_index(1))
         found = [one for one in requests if " purges" in one]

@@ -25,7 +25,7 @@ class Node:
         return self.trials
 
 
-def test_the_interval_counts_from_the_last_record_of_any_node(site, archive, tmp_path):
+def test_trial_interval_counts_from_the_last_verification_by_any_node(site, archive, tmp_path):
     assert not Node(archive, tmp_path / "n1").at(0, 1000)  # there is no base yet
     site.base()
     archive.create(f"verifications/{10**13}-passed")
@@ -34,14 +34,14 @@ def test_the_interval_counts_from_the_last_record_of_any_node(site, archive, tmp
     assert Node(archive, tmp_path / "n3", now=5000).at(6000, DAY_S, DAY_S + 600) == [DAY_S + 600]
 
 
-def test_neither_restarts_nor_a_clock_that_was_ahead_put_trials_off(site, archive, tmp_path):
+def test_neither_restarts_nor_a_clock_jump_postpone_trial_restores(site, archive, tmp_path):
     site.base()
     assert not Node(archive, tmp_path).at(0, 400)
     times = [700, 400 * DAY_S, 2 * DAY_S]
     assert Node(archive, tmp_path, now=400).at(*times) == times
 
 
-def test_a_trial_without_a_verdict_is_reported_and_repeated_after_an_hour(site, archive, tmp_path):
+def test_inconclusive_trial_restore_is_reported_and_retried_after_an_hour(site, archive, tmp_path):
     site.base()
     node = Node(archive, tmp_path)
     node.at(0)

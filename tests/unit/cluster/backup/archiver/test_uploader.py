@@ -113,7 +113,7 @@ def test_a_new_archive_gets_no_pack_that_was_erased_or_purged(node, root, how, i
     node.check_restores()
 
 
-def test_two_uploaders_write_one_log(node, log):
+def test_two_concurrent_uploaders_produce_one_restorable_log(node, log):
     rivals = [node.lead(), node.lead()]
     with ThreadPoolExecutor(2) as pool:
         for number in range(8):
@@ -153,7 +153,9 @@ def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monke
 
 @pytest.mark.parametrize("kind", ["segments", "packs", "bases", "states", "*"])
 @pytest.mark.parametrize("looks", ["at all", "at a sample"])
-def test_a_store_that_loses_objects_gets_a_base(node, root, kind, looks, monkeypatch, request):
+def test_objects_lost_by_the_store_trigger_a_new_base_backup(
+    node, root, kind, looks, monkeypatch, request
+):
     if kind == "*":
         request.getfixturevalue("in_bucket")
     pause_s = 0 if looks == "at all" else 3600
@@ -171,7 +173,7 @@ def test_a_store_that_loses_objects_gets_a_base(node, root, kind, looks, monkeyp
 
 
 @pytest.mark.usefixtures("in_bucket")
-def test_the_next_leader_tells_that_the_bucket_was_emptied(node, root):
+def test_next_leader_reports_that_the_bucket_was_emptied(node, root):
     node.reported.backup.had_archive = True
     view = archiver_pb2.CoreBackupGroup(progress=back_up(node.lead()).progress())
     shutil.rmtree(root)
@@ -216,7 +218,7 @@ def test_a_damaged_record_does_not_end_the_backup(node, root, log, kind):
         node.push()
 
 
-def test_entries_that_left_the_journal_are_a_gap_until_a_base_has_space(node, monkeypatch):
+def test_compacted_unarchived_entries_are_a_gap_until_a_base_backup_succeeds(node, monkeypatch):
     led = back_up(node.lead())
     node.push()
     node.push()
@@ -233,7 +235,7 @@ def test_entries_that_left_the_journal_are_a_gap_until_a_base_has_space(node, mo
 
 
 @pytest.mark.parametrize("how", ["ahead", "differs", "belongs to", "not encrypted", "damaged"])
-def test_nothing_is_written_into_another_history(node, root, how):
+def test_archive_with_a_diverged_history_gets_no_writes(node, root, how):
     node.push()
     back_up(node.lead())
     entries, before = node.machine.log.entries, objects(root)
@@ -252,7 +254,7 @@ def test_nothing_is_written_into_another_history(node, root, how):
 
 
 @pytest.mark.parametrize(("cause", "former"), [("restore", "own"), ("recover", "outsider")])
-def test_only_a_recovery_of_the_archives_cluster_claims_the_next_timeline(node, cause, former):
+def test_only_a_successor_of_the_archives_cluster_may_start_the_next_timeline(node, cause, former):
     back_up(node.lead())
     node.machine.apply(log_pb2.BeginTimeline(number=2, cause=cause, former_cluster_id=former))
     with pytest.raises(ArchiveUnusable, match="belongs to cluster own"):
@@ -264,7 +266,7 @@ def test_only_a_recovery_of_the_archives_cluster_claims_the_next_timeline(node, 
     node.check_restores(3)
 
 
-def test_a_recovery_without_the_archive_supersedes_only_a_cluster_that_stays_silent(
+def test_cluster_recovered_without_the_archive_claims_it_only_if_the_old_one_is_silent(
     node, root, log, monkeypatch
 ):
     back_up(node.lead())
@@ -339,7 +341,9 @@ def test_a_full_segment_does_not_wait_for_the_interval(node):
         assert led.progress().index == index
 
 
-def test_when_a_base_is_due(node, log, monkeypatch):
+def test_base_backup_is_triggered_by_log_size_interval_failed_verification_or_request(
+    node, log, monkeypatch
+):
     def after_pushes(led, count):
         for _ in range(count):
             node.push()
@@ -357,7 +361,7 @@ def test_when_a_base_is_due(node, log, monkeypatch):
     assert after_pushes(back_up(led, base=True), 0) == [1, 3, 6, 7, 8]
 
 
-def test_a_purge_is_noted_before_its_segment(node):
+def test_purge_is_recorded_before_its_segment_is_uploaded(node):
     back_up(node.lead())
     node.machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY))
     node.machine.apply(log_pb2.PurgeRepository(repository_id=REPOSITORY))
@@ -367,7 +371,7 @@ def test_a_purge_is_noted_before_its_segment(node):
     assert noted["archive.segment.after_packs"] == {REPOSITORY}
 
 
-def test_no_purge_is_noted_in_an_archive_that_a_twin_has_continued(node):
+def test_no_purge_is_recorded_in_an_archive_that_a_cluster_copy_has_continued(node):
     node.push()
     led = back_up(node.lead())
     node.archive.create(ArchivedLog(node.archive, 1, 1).receipt_name(Stamp(99, 1, now_ms())))
@@ -396,7 +400,9 @@ def test_a_new_archive_without_a_key_is_refused(node, root, is_restored):
 
 
 @pytest.mark.parametrize("why", ["key", "allowed", "running", "new url"])
-def test_an_archive_needs_a_key_or_consent_unless_the_last_had_none(node, root, tmp_path, why):
+def test_unencrypted_archive_needs_consent_unless_the_previous_one_was_unencrypted(
+    node, root, tmp_path, why
+):
     config = {"allow_unencrypted": why == "allowed"}
     if why == "key":
         config["key_file"] = key = tmp_path / "key"
@@ -410,7 +416,7 @@ def test_an_archive_needs_a_key_or_consent_unless_the_last_had_none(node, root, 
     assert list(root.glob("log/*/1/receipts/*"))
 
 
-def test_a_follower_notices_that_its_folder_is_not_the_leaders(node, root, tmp_path):
+def test_follower_detects_that_it_does_not_share_the_leaders_backup_folder(node, root, tmp_path):
     view = archiver_pb2.CoreBackup(groups={1: {"progress": back_up(node.lead()).progress()}})
     node.wait = lambda _: view
     Archiver(BackupSection(url=root.as_uri()), node)._upload(1)
@@ -419,7 +425,7 @@ def test_a_follower_notices_that_its_folder_is_not_the_leaders(node, root, tmp_p
 
 
 @pytest.mark.parametrize("new_leader", [False, True])
-def test_a_purge_of_the_archive_alone_is_no_gap(node, archive, tmp_path, new_leader):
+def test_archive_only_purge_is_not_reported_as_a_gap(node, archive, tmp_path, new_leader):
     led = back_up(node.lead())
     assert purge(archive, REPOSITORY, tmp_path).copies
     assert not back_up(node.lead() if new_leader else led).progress().gap
@@ -441,7 +447,7 @@ def test_the_archive_of_another_cluster_stays_refused_while_the_node_leads(node,
     archiver._keep_restorable(1)
 
 
-def test_the_progress_tells_while_a_base_reads_packs(node):
+def test_progress_shows_a_running_base_backup(node):
     led, told = node.lead(), {}
 
     def signs():
@@ -452,7 +458,9 @@ def test_the_progress_tells_while_a_base_reads_packs(node):
     assert (told["archive.base.after_packs"], signs()) == ((True, True), (False, False))
 
 
-def test_a_slow_base_writes_again_what_an_expiry_has_marked_meanwhile(node, monkeypatch):
+def test_slow_base_backup_uploads_again_the_packs_that_an_expiry_marked_meanwhile(
+    node, monkeypatch
+):
     upload_packs, clock = bases.upload_packs, SimpleNamespace(now_s=0, time_ns=time.time_ns)
     clock.monotonic = lambda: clock.now_s
 
@@ -471,7 +479,7 @@ def test_a_slow_base_writes_again_what_an_expiry_has_marked_meanwhile(node, monk
     assert len(copies - marks) == len(copies & marks) > 0
 
 
-def test_an_accepted_state_gets_one_new_base_once_it_is_confirmed(node, log, monkeypatch):
+def test_operator_accepted_state_triggers_one_base_backup_once_confirmed(node, log, monkeypatch):
     led = back_up(node.lead())
     save_record(node.layout, DamageRecord(base_after=node.read_index(1)))
     counts = []
@@ -485,7 +493,7 @@ def test_an_accepted_state_gets_one_new_base_once_it_is_confirmed(node, log, mon
     assert counts == [1, 2, 2]
 
 
-def test_a_base_records_each_change_of_the_members_safeguards(node, log, monkeypatch):
+def test_base_backup_records_each_change_of_the_members_hidden_refs(node, log, monkeypatch):
     monkeypatch.setattr(led_group, "GROUP_DIRECTORY", log.group)
     led = node.lead()
 

@@ -16,7 +16,7 @@ def mended(report):
     return {one["path"]: one["what"] for one in report["mended"]}
 
 
-def test_creations_and_forks(lost, node):
+def test_half_done_creations_and_forks_are_completed_or_undone(lost, node):
     lost.create("source")
     lost.reserve("reserved")
     lost.push("nameless")
@@ -37,7 +37,7 @@ def test_creations_and_forks(lost, node):
     assert ("@anyone", id_of("nameless"), "none") in node.rows("SELECT * FROM grants")
 
 
-def test_deletions_and_a_rename_to_the_freed_path(lost, node):
+def test_half_done_deletion_is_completed_or_undone_even_if_its_path_was_reused(lost, node):
     for path in ("deleted", "released", "taken", "other"):
         lost.create(path)
     lost.grant("@team", "released", "none")
@@ -57,14 +57,14 @@ def test_deletions_and_a_rename_to_the_freed_path(lost, node):
     assert node.rows("SELECT * FROM grants") == [("@team", id_of("released"), "none")]
 
 
-def test_a_released_path_is_found_without_a_history_of_access(lost, node):
+def test_half_done_deletion_is_undone_at_its_old_path_without_access_history(lost, node):
     lost.create("app")
     lost.release("app")
     lost.save()
     assert mended(node.restore()) == {"app": "deletion undone"}
 
 
-def test_undeletions(lost, node):
+def test_half_done_undeletions_are_completed_or_undone(lost, node):
     for path in ("revived", "reserved"):
         lost.create(path)
         lost.grant("@team", path, "write")
@@ -83,7 +83,7 @@ def test_undeletions(lost, node):
 
 @pytest.mark.parametrize("is_filled", [False, True])
 @pytest.mark.parametrize("step", ["nothing", "reserved", "renamed"])
-def test_an_import_is_whole_or_gone(lost, node, step, is_filled):
+def test_half_done_import_is_restored_completely_or_not_at_all(lost, node, step, is_filled):
     hidden = f"{STAGING_PREFIX}{request_text(uuid.uuid4().bytes)}-0123abcd"
     if step != "nothing":
         lost.reserve(hidden if step == "reserved" else "big", "big")
@@ -98,7 +98,7 @@ def test_an_import_is_whole_or_gone(lost, node, step, is_filled):
         assert node.rows("SELECT tombstone, new_path FROM path_changes") == [(3, "big")]
 
 
-def test_no_rename_waits_for_an_entry_that_was_lost(lost, node):
+def test_restored_rename_does_not_wait_for_a_lost_log_entry(lost, node):
     lost.directory.apply(log_pb2.RaiseLevel(level=7))
     lost.create("a")
     rename = log_pb2.RenamePath(path="a", new_path="b", repository_id=id_of("a"), after_index=999)
@@ -109,7 +109,7 @@ def test_no_rename_waits_for_an_entry_that_was_lost(lost, node):
     assert node.rows("SELECT * FROM old_paths") == [("a", id_of("a"))]
 
 
-def test_a_completed_undeletion_or_fork_is_no_more_open(lost, node):
+def test_undeletion_or_fork_completed_by_a_restore_grants_no_extra_access(lost, node):
     lost.create("app")
     for group, role in (("@barred", "none"), ("@lowered", "read"), ("@raised", "admin")):
         lost.grant(group, "/", "write")
@@ -127,7 +127,7 @@ def test_a_completed_undeletion_or_fork_is_no_more_open(lost, node):
     assert own == {"@barred": "none", "@lowered": "read"}
 
 
-def test_restrictions_are_completed_if_the_directory_ends_at_the_reservation(lost, node):
+def test_half_done_fork_or_undeletion_keeps_its_access_restrictions(lost, node):
     def fork(path, source):
         lost.reserve(path)
         body = log_pb2.ForkRepository(repository_id=id_of(path), source_id=id_of(source))

@@ -30,6 +30,6 @@ from quorepo.internal.v1.archive_pb2 import Safeguards
         ),
     ],
 )
-def test_only_a_laxer_setting_is_listed_with_the_value_that_it_needs(lax, strict, needed):
+def test_only_laxer_settings_are_listed_with_their_required_values(lax, strict, needed):
     assert laxer_settings(Safeguards(**lax), [Safeguards(**strict)]) == needed
     assert laxer_settings(Safeguards(**strict), [Safeguards(**lax)]) == {}

@@ -14,7 +14,7 @@ OTHER_ENDED = (f"{FOLDER_MOVE} remove", "other/", "new/", "")
 REVOKED = ("revoke", "bob", "old/sub/", "")
 
 
-def test_a_path_follows_a_move_from_its_start_but_its_callback_only_once_it_has_left():
+def test_move_remaps_paths_when_it_begins_and_callbacks_when_the_old_folder_is_empty():
     begun, emptied = LaterMoves([BEGUN]), LaterMoves([BEGUN, EMPTIED])
 
     assert begun.scopes("old/app") == emptied.scopes("old/app") == ["old/app", "new/app"]
@@ -44,14 +44,14 @@ def test_a_moved_grant_counts_in_its_old_folder_unless_it_was_revoked_after_the_
     assert LaterMoves([BEGUN, EMPTIED, *later]).roles_before("bob", roles) == roles | moved
 
 
-def test_a_role_that_was_lowered_after_the_move_outweighs_the_grant_that_the_old_folder_kept():
+def test_role_lowered_after_a_move_overrides_the_grant_left_in_the_old_folder():
     roles = LaterMoves([BEGUN, EMPTIED, ENDED]).roles_before(
         "bob", {"old/": "read", "new/": "none"}
     )
     assert roles["old/"] == "none"
 
 
-def test_a_binding_is_the_same_only_if_a_move_explains_its_difference():
+def test_bindings_are_equal_only_if_a_folder_move_explains_their_difference():
     def binding(*paths):
         return Binding(repositories=paths).SerializeToString()
 
@@ -61,7 +61,7 @@ def test_a_binding_is_the_same_only_if_a_move_explains_its_difference():
     assert not moves.is_same_binding(binding(), b""), "it was removed"
 
 
-def test_a_webhook_gets_its_former_folders_back_only_after_a_move():
+def test_webhooks_folder_changes_are_undone_only_if_a_folder_was_moved():
     then = StoredWebhook(secret="old").SerializeToString()
     later = StoredWebhook(secret="new", spans=[{"scope": "old/"}]).SerializeToString()
 

@@ -90,7 +90,7 @@ def test_stored_files_stay_in_the_tier_and_the_cluster_is_registered(tier, heir)
     assert tier.store.clusters() == {"tested", report["cluster_id"]}
 
 
-def test_a_mark_that_comes_before_the_registration_is_seen(tier, node):
+def test_pack_marked_for_expiry_during_the_restore_is_uploaded_to_the_tier_again(tier, node):
     copy = next(Blob.of_pack(tier.pack).copy_names())
 
     def expire(hit):
@@ -118,7 +118,7 @@ def test_a_lost_tier_is_filled_from_the_archive_also_after_a_kill(tier, heir):
     assert heir.rows("SELECT tier_id FROM tier", 1) == [(tier.store.read("tier"),)] != [(tier.id,)]
 
 
-def test_another_archive_gets_the_stored_files_even_those_that_only_the_tier_has(tier, tmp_path):
+def test_new_archive_gets_all_tiered_files_even_those_only_in_the_tier(tier, tmp_path):
     tier.piece(tier.lost.root).unlink()
     url = (tmp_path / "other").as_uri()
     node = with_tier(NewNode(tmp_path / "n", tier.lost.root, backup_url=url), tier.root)
@@ -127,7 +127,7 @@ def test_another_archive_gets_the_stored_files_even_those_that_only_the_tier_has
     assert tier.has_all(Archive.open(url))
 
 
-def test_a_file_that_no_store_has_is_named_and_loses_its_row(tier, node):
+def test_file_missing_from_tier_and_archive_is_reported_and_needs_allow_partial(tier, node):
     for root in (tier.root, tier.lost.root):
         tier.piece(root).unlink()
     for option in ("--dry-run", "--yes"):
@@ -137,7 +137,9 @@ def test_a_file_that_no_store_has_is_named_and_loses_its_row(tier, node):
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_a_stored_merged_pack_becomes_its_parts_only_if_it_is_lost(lost, tier, node, is_lost):
+def test_tiered_merged_pack_is_replaced_by_its_source_packs_only_if_it_is_lost(
+    lost, tier, node, is_lost
+):
     merge = replacement([], [], repository_id=id_of("warm"))
     merge.removed.extend([tier.warm.digest, lost.push("warm", 2).digest])
     merge.added.append(merged := lost.storage.pack(b"merged"))
@@ -152,20 +154,20 @@ def test_a_stored_merged_pack_becomes_its_parts_only_if_it_is_lost(lost, tier, n
     assert (merged.digest in names(node, "stored")) != is_lost
 
 
-def test_without_a_tier_everything_comes_to_the_disk(tier, node):
+def test_without_a_tier_url_all_files_are_restored_to_disk(tier, node):
     assert "no tier.url" in node.restore()["notes"][0]
     assert on_disk(node) == [b"cold 1", b"large", b"warm 1"]
     assert not any(node.rows(f"SELECT 1 FROM {one}", 1) for one in ("tier", "stored", "backlog"))
 
 
-def test_a_moment_before_the_tier_takes_the_tier_too(tier, node):
+def test_restore_to_a_time_before_the_tier_was_enabled_still_adopts_the_tier(tier, node):
     with_tier(node, tier.root).restore("--at", tier.before)
     assert node.rows("SELECT tier_id, stored_files, backlog_files FROM tier", 1) == [
         (tier.id, 0, 2)
     ]
 
 
-def test_a_wrong_place_or_key_changes_nothing(tier, heir, tmp_path):
+def test_wrong_tier_url_or_key_is_refused_and_changes_nothing(tier, heir, tmp_path):
     TierStore.open((tmp_path / "foreign").as_uri(), create=True).claim("outsider")
     (key := tmp_path / "key").write_text("ab" * 32)
     key.chmod(0o600)
@@ -178,7 +180,9 @@ def test_a_wrong_place_or_key_changes_nothing(tier, heir, tmp_path):
     assert not (heir.data / "restoring").exists()
 
 
-def test_a_rehearsal_takes_only_a_tier_of_its_own(tier, node, tmp_path, monkeypatch):
+def test_trial_restore_refuses_the_real_tier_and_accepts_a_separate_one(
+    tier, node, tmp_path, monkeypatch
+):
     options = RestoreOptions(ArchiveOptions(tier.lost.root.as_uri()), None)
     before = contents(tier.root)
     monkeypatch.setenv("QUOREPO_TIER__URL", tier.root.as_uri())
@@ -196,7 +200,7 @@ def test_a_rehearsal_takes_only_a_tier_of_its_own(tier, node, tmp_path, monkeypa
     assert contents(tier.root) == before
 
 
-def test_a_lost_tier_needs_space_for_one_file_only(lost, tier, node, monkeypatch):
+def test_refilling_a_lost_tier_needs_disk_space_for_one_file_only(lost, tier, node, monkeypatch):
     for number in range(5):
         lost.storage.upload(id_of("cold"), bytes([number]) * 2**18)
     tier.files = tier.store_all()

@@ -85,7 +85,7 @@ def test_the_old_folder_keeps_its_settings(lost, node, moment, folders):
     assert report["revoked"] == report["restricted"] == []
 
 
-def test_changes_at_the_new_folder_are_carried(lost, node, moment):
+def test_changes_made_at_the_new_folder_apply_to_the_restored_old_folder(lost, node, moment):
     move(lost, "a/", "b/")
     lost.grant("@dev", "b/", "read")
     lost.grant("@ops", "b/", "")
@@ -103,7 +103,7 @@ def test_changes_at_the_new_folder_are_carried(lost, node, moment):
     }
 
 
-def test_removals_after_the_move_count_at_either_folder(lost, node, moment):
+def test_removals_after_the_move_in_either_folder_stay_in_force(lost, node, moment):
     move(lost, "a/", "b/", clears=False)
     lost.grant("@dev", "a/", "")
     store(lost, "webhook", "b/", "hook")

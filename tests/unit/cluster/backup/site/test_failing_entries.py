@@ -40,7 +40,9 @@ def assert_refused(cluster, done, words):
     assert words in " ".join(done.stderr.split())
 
 
-def test_an_export_has_all_before_the_entry_and_lists_the_rest(cluster, history, tmp_path):
+def test_export_stops_before_the_failing_entry_and_lists_the_omitted_entries(
+    cluster, history, tmp_path
+):
     stop_at_the_bug(cluster, history, ["n1"])
     done = cluster.run("n1", "node", "export", tmp_path / "out")
 
@@ -54,7 +56,9 @@ def test_an_export_has_all_before_the_entry_and_lists_the_rest(cluster, history,
     ]
 
 
-def test_an_export_keeps_the_paths_before_a_failing_entry_of_the_directory(cluster, tmp_path):
+def test_export_keeps_the_paths_from_before_a_failing_entry_of_the_directory_group(
+    cluster, tmp_path
+):
     history = History().push("a").change_access(remove_user={"user": BUG})
     cluster.write("n1", history, applied={0: 1})
     cluster.plant_bug()
@@ -73,7 +77,7 @@ def test_an_export_keeps_the_paths_before_a_failing_entry_of_the_directory(clust
         "cluster take-over --yes",
     ],
 )
-def test_other_commands_name_the_entry_and_the_remedy(cluster, history, command):
+def test_offline_commands_report_the_failing_entry_and_the_remedy(cluster, history, command):
     stop_at_the_bug(cluster, history, ["n1"])
     done = cluster.run("n1", *command.split())
 
@@ -85,7 +89,9 @@ def test_other_commands_name_the_entry_and_the_remedy(cluster, history, command)
     assert cluster.is_unchanged("n1")
 
 
-def test_a_restore_names_the_entry_and_reaches_the_moment_before(cluster, history, tmp_path):
+def test_restore_reports_the_failing_entry_and_works_up_to_the_entry_before(
+    cluster, history, tmp_path
+):
     log = cluster.archive(history)[1]
     cluster.plant_bug()
 
@@ -119,7 +125,7 @@ def test_a_recovery_drops_the_entry_lists_what_follows_and_keeps_the_journal(clu
         assert BUG.encode() in journal.read(1, 4, 5, 1)[0][0]
 
 
-def test_both_groups_are_cut_and_revocations_are_listed_first(cluster, history):
+def test_recovery_truncates_both_groups_and_lists_dropped_revocations_first(cluster, history):
     history.change_access(add_user={"token": {"user": "bob", "kind": "token", "digest": bytes(32)}})
     history.change_access(set_signing_key={"key": BUG.encode()})
     history.change_access(note_use={})
@@ -142,7 +148,7 @@ def test_both_groups_are_cut_and_revocations_are_listed_first(cluster, history):
     assert cluster.pushes("n1") == "ab"
 
 
-def test_every_members_current_disk_is_compared_or_named_as_lost(cluster, history):
+def test_dropping_needs_every_members_disk_compared_or_declared_lost(cluster, history):
     stop_at_the_bug(cluster, history)
 
     assert_refused(cluster, cluster.recover("n1", DROP), "disk of n2, n3 was not compared")
@@ -157,7 +163,7 @@ def test_every_members_current_disk_is_compared_or_named_as_lost(cluster, histor
     assert cluster.recover("n1", DROP, "--lost=n3", compare=["n2"]).exit_code == 0
 
 
-def test_it_is_refused_if_a_node_has_applied_the_entry(cluster, history):
+def test_dropping_is_refused_if_a_node_has_applied_the_entry(cluster, history):
     cluster.write("n2", history, applied={1: 4})  # it runs another release
     stop_at_the_bug(cluster, history, ["n1", "n3"])
 
@@ -170,7 +176,7 @@ def test_it_is_refused_if_a_node_has_applied_the_entry(cluster, history):
 
 
 @pytest.mark.parametrize("sign", ["segment", "receipt", "later segment", "damage", "other history"])
-def test_it_is_refused_if_the_archive_may_have_the_entry(cluster, history, sign):
+def test_dropping_is_refused_if_the_archive_may_have_the_entry(cluster, history, sign):
     archived = history
     if sign == "other history":  # only after the entry, so the archive's log is not replayed
         archived = History().push(["a", "b", BUG]).elect(2).push("x")
@@ -190,7 +196,7 @@ def test_it_is_refused_if_the_archive_may_have_the_entry(cluster, history, sign)
     assert_refused(cluster, done, "so it may have been acknowledged")
 
 
-def test_a_longer_log_of_the_other_group_still_decides(cluster, history):
+def test_dropping_is_refused_if_another_node_has_a_longer_log_in_the_other_group(cluster, history):
     revoked = history.copy().change_access(remove_user={"user": "bob"})
     cluster.write("n2", revoked, applied=BEHIND)
     stop_at_the_bug(cluster, history, ["n1", "n3"])
@@ -198,7 +204,7 @@ def test_a_longer_log_of_the_other_group_still_decides(cluster, history):
     assert_refused(cluster, cluster.recover("n1", DROP, compare=["n2", "n3"]), "goes further")
 
 
-def test_a_release_without_the_bug_drops_nothing(cluster, history):
+def test_dropping_is_refused_if_no_entry_fails(cluster, history):
     cluster.write("n1", history, applied=BEHIND)
     assert_refused(cluster, cluster.recover("n1", DROP, "--lost=n2", "--lost=n3"), "none to drop")
 
@@ -207,7 +213,7 @@ class Killed(BaseException):
     pass
 
 
-def test_the_old_journal_is_kept_after_a_break_at_each_step(cluster, history):
+def test_old_journal_is_kept_although_recovery_is_killed_at_each_step(cluster, history):
     stop_at_the_bug(cluster, history)
     broken, done = set(), None
 
@@ -225,7 +231,7 @@ def test_the_old_journal_is_kept_after_a_break_at_each_step(cluster, history):
         assert (journal.first_index(1), journal.last_index(1)) == (1, 5)
 
 
-def test_a_difference_or_a_receipt_after_the_dropped_entry_does_not_count(cluster, history):
+def test_divergence_or_receipt_after_the_dropped_entry_is_ignored(cluster, history):
     kept_ms = history.logs[1].entries[2].time_ms
     log = cluster.archive(History().push("ab"))[1]
     log.archive.create(log.receipt_name(Stamp(3, kept_ms, kept_ms + 1000)))

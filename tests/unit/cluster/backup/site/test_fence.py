@@ -60,7 +60,7 @@ def asked(fence):
     return fence
 
 
-def test_only_the_own_archive_supersedes_and_that_is_final(start, archive):
+def test_only_a_new_timeline_in_its_own_archive_fences_a_cluster_and_permanently(start, archive):
     assert asked(start()).write_error() is None
     claim(archive, NEXT)
     assert asked(start(cluster="stranger")).write_error() is None
@@ -70,7 +70,7 @@ def test_only_the_own_archive_supersedes_and_that_is_final(start, archive):
     assert start(cluster="recovered").write_error() is None
 
 
-def test_a_successor_that_refilled_an_emptied_archive_supersedes_too(start, archive):
+def test_successor_that_refilled_an_emptied_archive_fences_the_old_cluster(start, archive):
     assert asked(start()).write_error() is None
     archive.bucket.delete("timelines/1")
     assert asked(start()).write_error() is None
@@ -78,7 +78,7 @@ def test_a_successor_that_refilled_an_emptied_archive_supersedes_too(start, arch
     assert asked(start()).superseded_by == 2
 
 
-def test_a_peer_of_the_same_cluster_tells_it(start):
+def test_node_learns_that_it_is_superseded_only_from_peers_of_its_cluster(start):
     for cluster, later in (("stranger", 0), ("old", 2)):
         start().update_from_peers(
             [core_pb2.CoreStatus(cluster_id=cluster, condition={"superseded_by": 2})]
@@ -86,7 +86,7 @@ def test_a_peer_of_the_same_cluster_tells_it(start):
         assert start().superseded_by == later
 
 
-async def test_the_first_write_waits_for_the_answer(start, archive):
+async def test_first_write_waits_for_the_takeover_check(start, archive):
     claim(archive, NEXT)
     fence = start()
     assert "still asking" in str(await fence.admit(0))
@@ -113,7 +113,7 @@ async def test_a_hanging_archive_stops_writes_only_with_a_lease(start, clock, le
     assert bool(refusal) == bool(lease_s)
 
 
-def test_a_lease_counts_from_before_the_question(start, clock):
+def test_lease_counts_from_the_start_of_the_archive_check(start, clock):
     fence = asked(start(30, meanwhile=lambda: clock.advance(29)))
     assert fence.write_error() is None
     clock.advance(1)
@@ -131,7 +131,9 @@ def test_an_empty_folder_renews_no_lease(start, clock, root, tmp_path):
 
 
 @pytest.mark.parametrize("number", [2, 3])
-def test_a_successor_outwaits_the_longest_lease(start, archive, clock, monkeypatch, number):
+def test_successor_waits_until_the_longest_lease_expires(
+    start, archive, clock, monkeypatch, number
+):
     """Number 3 follows a successor that claimed its timeline and never ran."""
     monkeypatch.setattr(succession, "time", clock)
     fences = [asked(start(5)), asked(start(30))]
@@ -141,7 +143,7 @@ def test_a_successor_outwaits_the_longest_lease(start, archive, clock, monkeypat
     assert all(fence.write_error() for fence in fences)
 
 
-async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
+async def test_write_that_outlasts_the_lease_has_an_unknown_outcome(start, clock):
     async def propose(*_):
         clock.advance(20)
         return WriteOutcome(Outcome.APPLIED, log_pb2.Result(done={}))
@@ -161,7 +163,9 @@ async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
     assert clock.now == 40
 
 
-def test_a_repeated_question_is_cheap_and_still_sees_a_successor(archive, root, monkeypatch):
+def test_repeated_takeover_check_needs_no_listing_and_still_detects_a_successor(
+    archive, root, monkeypatch
+):
     claim(archive, Timeline(number=1, cluster_id="old"))
     ask = TakeoverCheck(root.as_uri(), None, 0)
     known = ask(FenceRecord("old"))

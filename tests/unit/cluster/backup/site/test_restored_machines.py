@@ -41,7 +41,7 @@ def assert_asks_for_exports(cluster, name, done):
 @pytest.mark.parametrize(
     "reason", ["older-start", "other-history", "forgotten", "other-log", "reverted"]
 )
-def test_an_older_copy_is_taken_after_a_warning(cluster, snapshot, reason):
+def test_recovery_accepts_a_disk_refused_as_an_older_copy_with_a_warning(cluster, snapshot, reason):
     refuse(cluster.write("n2", snapshot), reason)
     refuse(disk := cluster.write("n1", snapshot.push("b")), reason)
 
@@ -52,7 +52,7 @@ def test_an_older_copy_is_taken_after_a_warning(cluster, snapshot, reason):
 
 
 @pytest.mark.parametrize("reason", ["runs-twice", "diverged", "unknown"])
-def test_a_disk_that_was_refused_for_another_reason_is_not(cluster, snapshot, reason):
+def test_recovery_refuses_a_disk_that_was_refused_for_another_reason(cluster, snapshot, reason):
     cluster.write("n1", snapshot)
     refuse(cluster.write("n2", snapshot), reason)
 
@@ -60,7 +60,9 @@ def test_a_disk_that_was_refused_for_another_reason_is_not(cluster, snapshot, re
         assert (done.exit_code, "was refused" in done.stderr) == (5, True)
 
 
-def test_an_older_copy_does_not_leave_a_cluster_that_works(cluster, snapshot, monkeypatch):
+def test_recovery_from_an_older_copy_is_refused_while_the_cluster_still_works(
+    cluster, snapshot, monkeypatch
+):
     refuse(cluster.write("n1", snapshot))
     monkeypatch.setattr(OldSite, "leaders", ["n2"])
 
@@ -69,7 +71,7 @@ def test_an_older_copy_does_not_leave_a_cluster_that_works(cluster, snapshot, mo
     assert cluster.is_unchanged("n1")
 
 
-def test_snapshots_that_were_never_started_have_one_history(cluster, snapshot):
+def test_never_started_snapshots_recover_from_the_longest_log_plus_the_archive(cluster, snapshot):
     cluster.write("n1", snapshot)
     cluster.write("n3", snapshot.push("b"))
     cluster.archive(snapshot.push("c"))
@@ -80,9 +82,7 @@ def test_snapshots_that_were_never_started_have_one_history(cluster, snapshot):
 
 
 @pytest.mark.parametrize(("term", "kept"), [(2, "n1"), (2, "n3"), (3, "n1"), (3, "n3")])
-def test_disks_that_differ_are_exported_first_and_either_may_continue(
-    cluster, snapshot, term, kept
-):
+def test_diverged_disks_must_be_exported_before_either_is_recovered(cluster, snapshot, term, kept):
     """The restored majority may or may not have repeated the third machine's term."""
     cluster.write("n1", snapshot.copy(HOUR_MS).elect(term).push("xy"))
     cluster.write("n3", snapshot.copy().elect(2).push("b"))
@@ -100,7 +100,7 @@ def test_disks_that_differ_are_exported_first_and_either_may_continue(
 
 
 @pytest.mark.parametrize("applied", [None, {1: 2}], ids=["applied", "tail"])
-def test_an_archive_with_another_history_adds_nothing_to_any_group(cluster, snapshot, applied):
+def test_archive_with_a_diverged_history_adds_no_entries_to_any_group(cluster, snapshot, applied):
     """Both have elected a leader for term 2, so indexes and terms agree."""
     cluster.write("n1", snapshot.copy(HOUR_MS).elect(2, groups=[1]).push("x"), applied=applied)
     snapshot.elect(2, groups=[1]).push("bcd").change_access(set_signing_key={"key": b"k" * 32})
@@ -117,7 +117,7 @@ def test_an_archive_with_another_history_adds_nothing_to_any_group(cluster, snap
     assert timeline_numbers(archive) == [1, 2]
 
 
-def test_a_group_that_the_other_history_has_archived_is_not_joined(cluster, snapshot):
+def test_recovery_skips_the_archived_log_of_a_group_whose_history_diverged(cluster, snapshot):
     """The archive was ahead of the restored n1 only in group 1, so n1 has continued group 0."""
     restored = snapshot.copy(HOUR_MS).elect(2).push("x")
     cluster.write("n1", restored.change_access(set_signing_key={"key": b"k" * 32}))
@@ -131,7 +131,7 @@ def test_a_group_that_the_other_history_has_archived_is_not_joined(cluster, snap
     assert cluster.rows("n3", 0, "SELECT length(key) FROM signing_key") == []
 
 
-def test_an_archive_that_gets_another_history_after_the_comparison_is_not_joined(
+def test_recovery_is_refused_if_the_archive_diverges_after_the_comparison(
     cluster, snapshot, monkeypatch
 ):
     cluster.write("n1", snapshot.copy(HOUR_MS).push("xy"), applied={1: 2})
@@ -142,7 +142,7 @@ def test_an_archive_that_gets_another_history_after_the_comparison_is_not_joined
     assert cluster.is_unchanged("n1")
 
 
-def test_a_replaced_tail_is_another_history_only_after_a_restore(cluster, snapshot):
+def test_overwritten_log_tail_counts_as_divergence_only_on_a_restored_disk(cluster, snapshot):
     disk = cluster.write("n1", snapshot.copy(HOUR_MS).elect(2).push("x"))
     cluster.write("n3", snapshot.push("b"), applied={1: 2})  # a snapshot may lose the last batches
 
@@ -154,7 +154,7 @@ def test_a_replaced_tail_is_another_history_only_after_a_restore(cluster, snapsh
     assert_asks_for_exports(cluster, "n1", cluster.recover("n1", compare=["n3"]))
 
 
-def test_a_replaced_change_on_a_refused_compared_disk_needs_exports(cluster, snapshot):
+def test_overwritten_entry_on_a_compared_disk_refused_as_older_requires_exports(cluster, snapshot):
     cluster.write("n1", snapshot.copy(HOUR_MS).elect(2).push("x"))
     refuse(cluster.write("n3", snapshot.push("b"), applied={1: 2}))
 
@@ -175,7 +175,9 @@ def test_logs_without_an_overlap_need_the_archive_or_exports(cluster, snapshot):
     assert cluster.recover("n3", compare=["n1"]).exit_code == 0
 
 
-def test_an_archive_without_an_overlap_stops_a_recovery_but_no_takeover(cluster, snapshot):
+def test_archive_that_does_not_overlap_the_log_stops_a_recovery_but_not_a_takeover(
+    cluster, snapshot
+):
     cluster.archive(snapshot)
     cluster.write("n1", snapshot.push("bcd"), first=4)
 
@@ -185,7 +187,7 @@ def test_an_archive_without_an_overlap_stops_a_recovery_but_no_takeover(cluster,
     assert cluster.pushes("n1") == "abcd"
 
 
-def test_a_replaced_change_is_another_history_once_the_disks_are_exported(cluster, snapshot):
+def test_overwritten_entry_counts_as_divergence_with_the_exported_option(cluster, snapshot):
     cluster.write("n1", snapshot.copy(HOUR_MS).elect(2).push("x"))
     cluster.write("n3", snapshot.push("b"), applied={1: 2})
 
@@ -200,7 +202,7 @@ def complete_until(*disks, fresh_ms):
     return [one["not_known_after_ms"] for one in report["result"]]
 
 
-def test_the_last_contact_with_a_majority_counts_only_for_a_log_that_is_not_in_doubt(
+def test_last_majority_contact_proves_completeness_only_for_undiverged_unrefused_disks(
     cluster, snapshot
 ):
     snapshot.change_access(note_use={})
@@ -217,7 +219,7 @@ def test_the_last_contact_with_a_majority_counts_only_for_a_log_that_is_not_in_d
     assert complete_until(shorter, fresh_ms=fresh_ms) == ends_ms
 
 
-def test_a_second_site_uses_an_archive_that_it_cannot_compare(cluster, snapshot):
+def test_takeover_uses_an_archive_that_does_not_overlap_its_log(cluster, snapshot):
     cluster.archive(snapshot)
     cluster.write("n1", snapshot.push("bcd"), first=4)
 

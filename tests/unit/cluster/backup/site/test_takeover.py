@@ -127,7 +127,7 @@ def pushes(disk):
     return "".join(sorted(objects))
 
 
-def test_the_archive_adds_pushes_that_were_merged_since(lost, archive):
+def test_takeover_adds_archived_pushes_even_if_their_packs_were_merged_since(lost, archive):
     lost.push("ab")
     disk = lost.survivor()
     lost.push("c", inline=False)
@@ -140,7 +140,7 @@ def test_the_archive_adds_pushes_that_were_merged_since(lost, archive):
     assert pushes(disk) == "abcd"
 
 
-def test_a_preview_in_a_scratch_folder_says_the_same(lost, tmp_path_factory):
+def test_preview_in_a_scratch_folder_gives_the_same_result(lost, tmp_path_factory):
     lost.push("ab")
     disk, scratch = lost.survivor(), tmp_path_factory.mktemp("scratch")
     lost.push("c")
@@ -151,14 +151,14 @@ def test_a_preview_in_a_scratch_folder_says_the_same(lost, tmp_path_factory):
     assert [path.name for path in scratch.iterdir()] == ["disk"], "both have used one copy"
 
 
-def test_a_tail_beyond_the_archive_stays(lost):
+def test_log_entries_newer_than_the_archive_are_kept(lost):
     lost.push("ab")
     lost.push("cd", archived=False)
     lost.recover(disk := lost.survivor())
     assert pushes(disk) == "abcd"
 
 
-def test_a_shared_entry_in_the_tail_stays_and_each_member_is_named(lost):
+def test_batched_entry_in_the_log_tail_is_kept_and_each_transaction_is_listed(lost):
     members = [transaction(update(f"refs/heads/{letter}", 1)) for letter in "bc"]
     lost.push("a")
     packs = [lost.group.pack(b"bc", inline=True)]
@@ -169,7 +169,7 @@ def test_a_shared_entry_in_the_tail_stays_and_each_member_is_named(lost):
     assert pushes(disk) == "abc"
 
 
-def test_a_longer_tail_that_contradicts_the_archive_goes(lost):
+def test_longer_log_tail_that_conflicts_with_the_archive_is_replaced(lost):
     lost.push("a")
     tail = [dataclasses.replace(lost.group.log.entries[0], index=i) for i in range(2, 7)]
     disk = lost.survivor(more=tail)
@@ -184,7 +184,9 @@ def test_a_longer_tail_that_contradicts_the_archive_goes(lost):
     ("gone", "base", "kept"),
     [("b", False, "abcd"), ("c", False, "ab"), ("d", False, "abc"), ("c", True, "abcd")],
 )
-def test_a_hole_is_closed_or_reported(lost, gone, base, kept):
+def test_missing_segment_is_reported_unless_the_disk_or_a_base_backup_covers_it(
+    lost, gone, base, kept
+):
     lost.push("ab")
     disk = lost.survivor()
     lost.push("cd")
@@ -215,7 +217,7 @@ def test_lfs_files_come_from_the_disk_or_the_archive(lost, root):
     assert [layout.lfs_path(oid).read_bytes() for oid in (held, later)] == [b"held", b"later"]
 
 
-def test_a_pack_that_is_nowhere_is_reported_and_stops_a_planned_switch(lost, root):
+def test_pack_missing_from_disk_and_archive_is_reported_and_stops_a_planned_switch(lost, root):
     lost.push("a")
     disk = lost.survivor()
     lost.push("b", inline=False)
@@ -226,14 +228,14 @@ def test_a_pack_that_is_nowhere_is_reported_and_stops_a_planned_switch(lost, roo
     assert lost.recover(disk)["damaged"] == ["app"]
 
 
-def test_a_purge_in_the_archive_binds(lost, archive):
+def test_purge_recorded_in_the_archive_is_applied_to_the_survivor(lost, archive):
     lost.push("a")
     archive.note_purge(REPOSITORY)
     assert lost.recover(disk := lost.survivor())["purged"] == [REPOSITORY]
     assert pushes(disk) == ""
 
 
-def test_only_one_of_two_rivals_goes_on(lost):
+def test_only_one_of_two_competing_takeovers_succeeds(lost):
     lost.push("a")
     winner, loser = lost.survivor(), lost.survivor(name="n2")
     racing = lost.takeover(loser)
@@ -245,7 +247,7 @@ def test_only_one_of_two_rivals_goes_on(lost):
         lost.takeover(loser)
 
 
-def test_an_unmounted_archive_stops_it_unless_told_otherwise(lost, root):
+def test_unmounted_archive_stops_a_takeover_unless_without_archive_is_given(lost, root):
     lost.push("ab")
     shutil.rmtree(root)
     root.mkdir()
@@ -260,7 +262,7 @@ class Killed(BaseException):
     pass
 
 
-def test_a_repeat_goes_on_after_a_break_at_each_step(lost, archive):
+def test_recovery_killed_at_each_step_completes_on_retry(lost, archive):
     lost.push("ab")
     disk = lost.survivor()
     lost.push("c", inline=False)
@@ -335,7 +337,7 @@ class Watched:
 
 
 @pytest.mark.parametrize("sign", ["segment", "receipt"])
-def test_a_recovery_does_not_supersede_an_archive_that_advances(
+def test_recovery_is_refused_while_the_old_cluster_still_writes_to_the_archive(
     recover_command, lost, archive, monkeypatch, sign
 ):
     def advance():
@@ -396,14 +398,14 @@ def test_a_survivor_with_laxer_settings_is_refused(recover_command, lost, archiv
     assert recover_command({}, "--allow-laxer-settings").exit_code == 0
 
 
-def test_a_failure_after_the_claim_does_not_say_that_nothing_changed(recover_command):
+def test_failure_after_the_timeline_claim_exits_as_unknown_and_can_be_retried(recover_command):
     with failpoints.enabled("recover.before_prepared", "error"):
         assert recover_command({}).exit_code == 4
     assert recover_command({}).exit_code == 0
 
 
 @pytest.mark.parametrize("request_name", ["create", "listing"])
-def test_a_store_that_fails_after_the_claim_leaves_the_outcome_open(
+def test_store_failure_after_the_timeline_claim_exits_as_unknown_and_can_be_retried(
     recover_command, archive, request_name
 ):
     with failing_after_claim(request_name):
@@ -420,7 +422,7 @@ def test_a_store_that_refuses_writes_leaves_the_survivor_able_to_start(recover_c
     refuse_unfinished_recovery(node_config.load_config(None).node.data_dir)
 
 
-def test_a_damaged_survivor_is_refused_until_its_rows_are_accepted(lost):
+def test_damaged_survivor_is_refused_until_its_state_is_accepted(lost):
     lost.push("ab")
     disk = lost.survivor(applied=2)
     path = state_path(GroupLayout(disk, 1), 1)
@@ -472,7 +474,9 @@ def test_laxer_settings_that_appear_after_the_claim_are_refused(lost):
 
 
 @pytest.mark.parametrize(("without_archive", "archived"), [(False, [0, 1]), (True, [])])
-def test_a_retry_after_the_states_are_built_repeats_no_decision(lost, without_archive, archived):
+def test_retry_of_a_half_finished_recovery_reuses_its_saved_decisions(
+    lost, without_archive, archived
+):
     lost.push("a")
     disk = lost.survivor()
     (disk / safeguards.FILE_NAME).write_text('{"members": {"n9": {"neverPrunes": true}}}')
@@ -491,7 +495,7 @@ def test_a_retry_after_the_states_are_built_repeats_no_decision(lost, without_ar
     assert retry.most_advanced(report).data_dir == disk
 
 
-def test_a_preview_names_the_old_lease_and_the_hole_in_the_archive(lost, archive):
+def test_preview_reports_the_old_lease_and_the_entries_missing_from_the_archive(lost, archive):
     lost.push("a")
     disk = lost.survivor()
     lost.push("bc")

@@ -97,7 +97,7 @@ def change_something(site, pick, *, is_exact):
 
 @pytest.mark.parametrize("is_exact", [True, False])
 @pytest.mark.parametrize("long_search_steps", [0, 10**6], ids=["checkpoints", "none"])
-def test_access_begins_after_its_last_gap_and_never_earlier(
+def test_access_start_time_is_never_before_the_last_loss_of_access(
     monkeypatch, is_exact, long_search_steps
 ):
     monkeypatch.setattr(access_times, "_LONG_SEARCH_STEPS", long_search_steps)
@@ -127,7 +127,7 @@ HISTORIES = {
 
 
 @pytest.mark.parametrize("history", HISTORIES)
-def test_a_long_history_takes_no_access_away_and_costs_a_read_no_more(history):
+def test_long_history_changes_neither_access_start_time_nor_lookup_cost(history):
     def steps_after(count):
         with Site() as site:
             site.grant("@dev", "c/", "read")

@@ -45,7 +45,7 @@ def test_a_binding_that_cannot_work_or_is_too_large_is_refused(fields):
         bindings.checked_binding(binding(**fields), GITHUB)
 
 
-def test_a_gitlab_group_opens_only_to_people_who_sign_on():
+def test_gitlab_group_binding_applies_only_to_human_sign_ons():
     by_group = binding(claims={"groups_direct": "acme/devs"})
 
     checked = bindings.checked_binding(by_group, OWN_GITLAB, has_people=True)
@@ -77,7 +77,7 @@ async def test_the_hints_name_the_claims_of_the_bindings_that_do_not_match(node)
     ]
 
 
-async def test_an_issuer_with_the_most_bindings_can_only_replace_one(node, monkeypatch):
+async def test_issuer_at_the_binding_limit_can_only_replace_a_binding(node, monkeypatch):
     monkeypatch.setattr(bindings, "_BINDINGS_MAX", 1)
     directory = node.edge.replica.directory
     store(node, "ci", binding("first"))

@@ -136,7 +136,7 @@ async def serving(listener):
 
 
 @pytest.mark.parametrize("kind", BROKEN)
-async def test_a_node_starts_with_a_certificate_that_clients_refuse_and_says_so(tmp_path, kind):
+async def test_node_starts_with_a_broken_certificate_and_reports_it(tmp_path, kind):
     listener = Listener(tmp_path, chain=BROKEN[kind])
     async with serving(listener) as connect:
         assert not await connect()
@@ -149,7 +149,7 @@ async def test_a_node_starts_with_a_certificate_that_clients_refuse_and_says_so(
 
 @with_any_ca_file
 @pytest.mark.parametrize("kind", BROKEN)
-async def test_a_broken_renewal_is_kept_out_until_it_is_fixed(tmp_path, known, kind, caplog):
+async def test_broken_renewal_is_not_served_until_it_is_fixed(tmp_path, known, kind, caplog):
     listener = Listener(tmp_path, known)
     async with serving(listener) as connect:
         listener.renew(*BROKEN[kind])
@@ -176,7 +176,7 @@ async def test_a_renewal_that_clients_accept_is_taken_without_a_warning(tmp_path
 
 @with_any_ca_file
 @pytest.mark.parametrize("kind", CHANGED)
-def test_another_name_or_ca_is_taken_with_a_warning_for_a_day(tmp_path, known, kind):
+def test_renewal_with_another_name_or_ca_is_served_with_a_warning_for_a_day(tmp_path, known, kind):
     listener = Listener(tmp_path, known)
     listener.renew(*CHANGED[kind])
     listener.wait(days=0.9)
@@ -211,14 +211,14 @@ def test_a_start_with_a_chain_that_may_be_complete_is_healthy(tmp_path, known, c
     assert not Listener(tmp_path, known, chain).warnings()
 
 
-def test_a_lost_name_is_not_blamed_on_the_chain(tmp_path):
+def test_renewal_that_drops_a_host_name_is_not_reported_as_a_chain_problem(tmp_path):
     listener = Listener(tmp_path)
     listener.renew(*CHANGED["name"])
     assert "no longer valid for" in listener.health()
     assert "chain" not in listener.health()
 
 
-def test_the_warning_outlasts_a_repeated_mistake_and_ends_with_its_fix(tmp_path):
+def test_renewal_warning_persists_until_a_correct_certificate_arrives(tmp_path):
     listener = Listener(tmp_path)
     for _ in range(2):
         listener.renew(MID.server("wiki.example.com"), MID)
@@ -297,7 +297,7 @@ def test_an_expired_cross_signature_above_a_known_root_does_no_harm(tmp_path):
         assert not listener.tls.defects()
 
 
-def test_a_kept_certificate_is_given_up_when_it_expires(tmp_path):
+def test_previous_certificate_is_replaced_by_the_suspect_renewal_when_it_expires(tmp_path):
     listener = Listener(tmp_path)
     listener.renew(RENEWED)
     for days in (61, 2):
@@ -306,7 +306,7 @@ def test_a_kept_certificate_is_given_up_when_it_expires(tmp_path):
         assert listener.warnings()
 
 
-def test_the_dates_of_an_intermediate_count(tmp_path):
+def test_validity_dates_of_an_intermediate_certificate_are_checked(tmp_path):
     brief = Certificate("R1,O=Example", ROOT, key=MID.key, days=(1, 5))
     listener = Listener(tmp_path)
     listener.renew(RENEWED, brief)
@@ -388,7 +388,7 @@ async def answers_grpc(listener):
 
 
 @pytest.mark.parametrize("kind", KEYS)
-async def test_exactly_the_keys_that_grpc_cannot_use_are_named_and_kept_out(tmp_path, kind):
+async def test_only_key_types_that_grpc_cannot_use_are_reported_and_not_loaded(tmp_path, kind):
     chain = [MID.server(key=KEYS[kind]()), MID]
     assert not Listener(tmp_path, chain=chain).tls.defects()
 

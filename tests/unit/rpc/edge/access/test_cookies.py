@@ -18,7 +18,9 @@ async def admin(new_node):
     return await new_node.edge.access.logins.by_header(f"Bearer {TOKEN}")
 
 
-async def test_a_key_that_was_replaced_on_another_node_ends_a_sign_in_at_once(node, cookies, admin):
+async def test_signing_key_rotation_on_another_node_invalidates_cookies_at_once(
+    node, cookies, admin
+):
     sent = await cookies.sealed(admin)
     assert await cookies.holder(sent) == admin
     assert node.core.read_indexes == 0
@@ -29,13 +31,13 @@ async def test_a_key_that_was_replaced_on_another_node_ends_a_sign_in_at_once(no
         assert await cookies.holder(sent) == ANONYMOUS
 
 
-async def test_a_visitor_without_our_cookie_waits_for_no_majority(node, cookies):
+async def test_request_without_a_session_cookie_needs_no_read_index(node, cookies):
     with node.overdue():
         assert await cookies.holder({"another-site": "value"}) == ANONYMOUS
     assert node.core.read_indexes == 0
 
 
-async def test_nobody_is_signed_in_while_the_cluster_has_no_key(node, cookies, admin):
+async def test_sign_in_fails_while_the_cluster_has_no_signing_key(node, cookies, admin):
     node.core.has_leader = False
 
     with pytest.raises(Unavailable):
@@ -45,14 +47,12 @@ async def test_nobody_is_signed_in_while_the_cluster_has_no_key(node, cookies, a
     assert await cookies.names() == []
 
 
-async def test_a_node_without_majority_and_state_signs_in_the_users_of_its_file(
-    new_node, cookies, admin
-):
+async def test_users_file_sign_in_works_without_a_majority_or_state(new_node, cookies, admin):
     with cut_off(new_node), without_state():
         assert await cookies.holder(await cookies.sealed(admin)) == admin
 
 
-async def test_a_node_without_a_majority_does_not_wait_for_a_new_key(node, cookies, admin):
+async def test_sign_in_without_a_majority_proposes_no_new_signing_key(node, cookies, admin):
     with cut_off(node):
         await cookies.sealed(admin)
     assert not node.core.commands

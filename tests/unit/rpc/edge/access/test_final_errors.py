@@ -24,7 +24,7 @@ async def final_error(error, identity, *, stored):
 
 
 @pytest.mark.parametrize(("actor", "expected"), [("ann", OutcomeUnknown), ("bob", Unavailable)])
-async def test_only_the_callers_own_result_makes_the_outcome_unknown(actor, expected):
+async def test_only_the_callers_own_stored_result_makes_the_outcome_unknown(actor, expected):
     refusal = Unavailable("no leader; nothing was changed")
     error = await final_error(refusal, TENANT, stored=[Mock(actor=actor)])
 
@@ -40,6 +40,8 @@ async def test_only_the_callers_own_result_makes_the_outcome_unknown(actor, expe
         (OPERATOR, DamagedState("a wrong checksum"), DamagedState),
     ],
 )
-async def test_a_failed_search_for_the_result_may_replace_not_found(identity, failure, expected):
+async def test_failed_lookup_of_the_stored_result_can_replace_a_not_found_error(
+    identity, failure, expected
+):
     error = await final_error(RepositoryNotFound("app"), identity, stored=failure)
     assert type(error) is expected

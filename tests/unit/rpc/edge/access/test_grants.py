@@ -19,7 +19,7 @@ def may(new_node):
     return new_node.edge.access.guard.may
 
 
-async def test_a_stale_node_honours_no_grant_for_callers_whose_login_needs_no_majority(node, may):
+async def test_stale_node_ignores_grants_for_anonymous_and_users_file_callers(node, may):
     app, user = node.create(APP), node.user()
     monitor = Identity("monitor", "read", account="monitor")
     node.grant(ANYONE, "write", app)
@@ -33,7 +33,7 @@ async def test_a_stale_node_honours_no_grant_for_callers_whose_login_needs_no_ma
         assert may(user, "read", app)  # its login fails instead, and names another node
 
 
-async def test_on_a_node_without_state_a_user_of_the_file_has_just_its_role(may):
+async def test_users_file_user_has_only_its_file_role_on_a_node_without_state(may):
     with without_state():
         assert not may(Identity("monitor", "read"), "write", Resource(APP))
 
@@ -44,7 +44,7 @@ async def test_a_grant_on_a_repository_gives_no_right_to_create_at_its_path(node
     assert not may(node.user("admin", app), "create", app)
 
 
-async def test_an_unfinished_copy_is_hidden_from_all_but_its_admins(node, may):
+async def test_unfinished_restore_is_visible_only_to_admins(node, may):
     path = f"team/.restoring-{'0' * 12}-{'1' * 12}"
     writer, admin = node.user("write", "team/"), node.user("admin", "team/")
     assert may(writer, "create", Resource(path))
@@ -55,7 +55,7 @@ async def test_an_unfinished_copy_is_hidden_from_all_but_its_admins(node, may):
     assert may(writer, "create", copy)  # that right is about the path
 
 
-async def test_beyond_its_limits_a_token_only_reads_public_repositories(node, may):
+async def test_token_outside_its_scope_can_only_read_public_repositories(node, may):
     node.grant(ANYONE, "read", "/")
     add_cache(node, "cache/")
     app, token = node.create(APP), Identity("job", limits=ELSEWHERE, is_replicated=True)
@@ -66,7 +66,7 @@ async def test_beyond_its_limits_a_token_only_reads_public_repositories(node, ma
     assert not may(token, "read", Resource("cache/app"))
 
 
-async def test_a_credential_for_one_repository_does_not_even_read_a_public_one(node, may):
+async def test_single_repository_credential_cannot_read_other_public_repositories(node, may):
     node.grant(ANYONE, "read", "/")
     app = node.create(APP)
 
@@ -74,7 +74,7 @@ async def test_a_credential_for_one_repository_does_not_even_read_a_public_one(n
     assert not may(Identity("job", "read", limits=ELSEWHERE, by_forge=True), "read", app)
 
 
-async def test_damaged_seals_leave_a_user_of_the_file_only_status_and_metrics(node, may):
+async def test_damaged_seal_state_limits_users_file_non_admins_to_status_and_metrics(node, may):
     writer, user = Identity("ci", "write", meets_seals=True), node.user("read")
 
     with mock.patch.object(grants, "is_sealed", side_effect=DamagedState("a wrong row")):

@@ -77,7 +77,7 @@ def set_past(node, identity, resource, *, is_open):
 # ---- who gets in
 
 
-async def test_a_token_has_only_its_limits_of_its_makers_role(node, app):
+async def test_token_is_restricted_to_its_own_actions_and_paths(node, app):
     assert await verdict(node, token("read"), "read", APP) is None
     assert await verdict(node, token("read"), "write", APP) is PermissionDenied
     assert await verdict(node, token("read", "other/"), "read", APP) is RepositoryNotFound
@@ -92,7 +92,7 @@ async def test_a_cluster_without_access_settings_answers_without_a_majority(new_
     assert new_node.core.read_indexes == 1  # for the last, whose grant may be on its way
 
 
-async def test_a_fresh_node_allows_without_a_read_index(node, app):
+async def test_up_to_date_node_authorizes_without_a_read_index(node, app):
     user = node.user("write", "/")
 
     for identity, action, path in [
@@ -111,7 +111,7 @@ async def test_an_anonymous_caller_is_asked_for_a_credential_without_a_read_inde
 
 
 @pytest.mark.parametrize(("action", "path"), [("read", APP), ("write", FREE)])
-async def test_a_grant_from_another_node_counts_at_once(node, app, action, path):
+async def test_grant_made_on_another_node_applies_at_once(node, app, action, path):
     user = node.user()
     with node.elsewhere():
         node.grant(user.user, "write", "team/")
@@ -127,7 +127,7 @@ async def test_a_public_repository_from_another_node_is_readable_at_once(node):
     assert await verdict(node, ANONYMOUS, "read", APP) is None
 
 
-async def test_a_hidden_repository_gets_the_answer_of_a_free_path(node, app):
+async def test_hidden_repository_gets_the_same_error_as_a_missing_one(node, app):
     writer, stranger = node.user("write", "team/"), node.user()
     node.grant(ANYONE, "read", "team/")
     for subject in (writer.user, ANYONE):
@@ -147,7 +147,7 @@ async def test_a_hidden_repository_gets_the_answer_of_a_free_path(node, app):
     assert await verdict(node, writer, "write", APP) is RepositoryNotFound
 
 
-async def test_only_a_refused_creation_is_denied_in_a_folder_that_is_unreadable(node, app):
+async def test_unreadable_folder_denies_a_create_and_answers_a_write_with_not_found(node, app):
     stranger = node.user()
 
     for path in (APP, FREE):
@@ -169,7 +169,7 @@ async def test_grants_left_on_a_reserved_id_do_not_block_a_push_that_creates(nod
     assert await verdict(node, user, "write", APP) is RepositoryNotFound
 
 
-async def test_a_previews_token_opens_neither_the_real_repository_nor_another(node, guard, app):
+async def test_preview_token_gives_no_access_to_real_repositories(node, guard, app):
     other = node.create("team/other")
     preview = node.edge.replica.previews.new(APP, None, ObjectFormat.SHA1, {})
     callback = PreviewReader(preview, "callback").now()
@@ -185,7 +185,7 @@ async def test_a_previews_token_opens_neither_the_real_repository_nor_another(no
 # ---- what a request remembers
 
 
-async def test_a_request_that_waited_proposes_only_with_its_right_to_change(node, guard, app):
+async def test_delayed_request_cannot_propose_after_losing_write_access(node, guard, app):
     user = node.user("write", "team/")
     with node.request(user) as ctx:
         await guard.authorize("write", APP)
@@ -196,7 +196,9 @@ async def test_a_request_that_waited_proposes_only_with_its_right_to_change(node
             node.edge.base.origins.new(user.user).command()
 
 
-async def test_a_request_that_waited_needs_no_right_on_its_sources_old_path(node, guard, app):
+async def test_delayed_request_needs_no_access_to_the_old_path_of_a_renamed_source(
+    node, guard, app
+):
     user = node.user("read", "team/")
     node.grant(user.user, "read", "moved/")
     with node.request(user) as ctx:
@@ -218,7 +220,7 @@ async def test_a_finished_creation_no_longer_needs_the_right_to_create(node, gua
         assert await node.edge.replica.reads.find(APP)
 
 
-async def test_a_refusal_leaves_its_path_and_its_true_reason_for_the_audit(node, guard, app):
+async def test_refusal_records_the_path_and_missing_permission_for_the_audit(node, guard, app):
     with node.request(node.user()) as ctx, pytest.raises(RepositoryNotFound):
         await guard.authorize("write", APP)
 
@@ -228,14 +230,14 @@ async def test_a_refusal_leaves_its_path_and_its_true_reason_for_the_audit(node,
 # ---- the past
 
 
-async def test_not_even_an_admin_changes_the_past(node, app):
+async def test_historical_view_is_read_only_even_for_admins(node, app):
     assert await verdict(node, FILE_ADMIN, "read", APP + THEN) is None
     assert await verdict(node, FILE_ADMIN, "create", APP + THEN) is InvalidArgument
     with Change("fork", "grpc", ""):
         assert await verdict(node, FILE_ADMIN, "read", APP + THEN) is InvalidArgument
 
 
-async def test_the_past_is_for_writers_until_it_is_opened(node, app):
+async def test_historical_view_needs_write_access_until_it_is_opened_to_readers(node, app):
     readers = [node.user("read", app), FILE_READER, token("read")]
     for identity in readers:
         assert await verdict(node, identity, "read", APP + THEN) is PermissionDenied
@@ -246,18 +248,18 @@ async def test_the_past_is_for_writers_until_it_is_opened(node, app):
         assert await verdict(node, identity, "read", APP + THEN) is None
 
 
-async def test_a_free_path_has_no_past_to_be_denied(node):
+async def test_historical_read_of_a_missing_repository_is_not_denied(node):
     assert await verdict(node, FILE_READER, "read", FREE + THEN) is None
 
 
-async def test_writers_read_the_past_without_a_read_index(node, app):
+async def test_writers_read_a_historical_view_without_a_read_index(node, app):
     assert await verdict(node, node.user("write", app), "read", APP + THEN) is None
     with node.overdue():
         assert await verdict(node, FILE_WRITER, "read", APP + THEN) is None
     assert node.core.read_indexes == 0
 
 
-async def test_a_lagging_node_follows_the_opening_and_closing_of_a_past(node, app):
+async def test_lagging_node_sees_historical_views_being_opened_and_closed(node, app):
     with node.elsewhere():
         set_past(node, FILE_ADMIN, app, is_open=True)
     assert await verdict(node, FILE_READER, "read", APP + THEN) is None
@@ -268,7 +270,7 @@ async def test_a_lagging_node_follows_the_opening_and_closing_of_a_past(node, ap
         assert await verdict(node, FILE_READER, "read", APP + THEN) is PermissionDenied
 
 
-async def test_a_closed_past_advises_only_what_can_help(node, app):
+async def test_denied_historical_read_advises_opening_only_if_no_rule_forbids_it(node, app):
     node.grant(ANYONE, "read", app)
     assert await verdict(node, ANONYMOUS, "read", APP + THEN) is Unauthenticated
     assert "open the past" in (await refusal(node, FILE_READER, "read", APP + THEN)).next_step
@@ -277,7 +279,7 @@ async def test_a_closed_past_advises_only_what_can_help(node, app):
     assert "open the past" not in (await refusal(node, FILE_READER, "read", APP + THEN)).next_step
 
 
-async def test_only_an_admin_of_everything_opens_a_public_past(node, guard, app):
+async def test_only_a_global_admin_opens_historical_views_of_a_public_repository(node, guard, app):
     owner = node.user("admin", app)
     set_past(node, owner, app, is_open=True)
     assert guard.is_past_open(app)
@@ -293,7 +295,7 @@ async def test_only_an_admin_of_everything_opens_a_public_past(node, guard, app)
     assert not guard.is_past_open(app)
 
 
-async def test_under_a_ban_a_past_can_be_closed_but_not_opened(node, app):
+async def test_close_past_rule_allows_closing_but_not_opening_historical_views(node, app):
     node.rule("team/", "*", close_past=True)
 
     set_past(node, FILE_ADMIN, app, is_open=False)
@@ -304,7 +306,7 @@ async def test_under_a_ban_a_past_can_be_closed_but_not_opened(node, app):
 # ---- paths that an admin names
 
 
-async def test_a_path_names_a_repository_that_another_node_just_created(node, guard):
+async def test_path_resolves_to_a_repository_just_created_on_another_node(node, guard):
     with node.elsewhere():
         app = node.create(APP)
 
@@ -318,7 +320,7 @@ async def test_a_path_is_resolved_with_one_read_index(node, guard, app):
 
 
 @pytest.mark.parametrize("with_storage", [False, True])
-async def test_a_folder_waits_for_the_copy_of_a_pack_only_if_asked(node, guard, with_storage):
+async def test_folder_lookup_waits_for_storage_groups_only_if_requested(node, guard, with_storage):
     with node.elsewhere():
         node.create(APP)
 
@@ -340,7 +342,7 @@ async def test_an_admin_administers_folders_and_existing_repositories(node, guar
 # ---- what a refusal says
 
 
-async def test_only_its_readers_learn_where_a_repository_went(node, app):
+async def test_only_readers_learn_the_new_path_of_a_renamed_repository(node, app):
     reader, stranger = node.user("read", app), node.user()
     node.rename(app, "moved/app")
 
@@ -349,7 +351,7 @@ async def test_only_its_readers_learn_where_a_repository_went(node, app):
     assert await verdict(node, ANONYMOUS, "read", APP) is Unauthenticated
 
 
-async def test_a_public_repositorys_old_path_asks_for_a_credential_once_it_is_taken(node, app):
+async def test_reused_old_path_of_a_public_repository_asks_for_credentials(node, app):
     node.grant(ANYONE, "read", app)
     node.rename(app, "moved/app")
     assert (await refusal(node, ANONYMOUS, "read", APP)).metadata["renamed_to"] == "moved/app"
@@ -358,7 +360,7 @@ async def test_a_public_repositorys_old_path_asks_for_a_credential_once_it_is_ta
     assert await verdict(node, ANONYMOUS, "read", APP) is Unauthenticated
 
 
-async def test_a_mistyped_moment_is_pointed_out_even_without_access_settings(new_node):
+async def test_mistyped_at_path_gets_a_hint_even_without_access_settings(new_node):
     for path, advice in [(f"{APP}/at/1.1", "for a past moment"), (APP, "")]:
         error = RepositoryNotFound(path)
         new_node.edge.access.guard.add_new_path(FILE_ADMIN, error)
@@ -380,7 +382,7 @@ async def test_only_its_readers_learn_that_a_mirrored_folder_skips_a_path(node, 
         assert ("mirrored folder" in error.next_step) == is_told
 
 
-async def test_a_sealed_folder_sends_its_callers_to_the_forge(node):
+async def test_refusal_in_a_sealed_folder_says_that_the_forge_decides_access(node):
     mirror_folder(node, is_sealed=True)
     user = node.user("read", "/")
 
@@ -395,7 +397,7 @@ async def test_a_cut_off_node_does_not_claim_that_a_repository_is_missing(node):
     assert await verdict(node, user, "read", FREE) is Unavailable
 
 
-async def test_a_denial_names_the_role_that_is_needed_and_how_far_it_reaches(node, app):
+async def test_denial_names_the_required_role_and_its_scope(node, app):
     user = node.user("read", "/")
 
     error = await refusal(node, user, "write", APP)
@@ -413,7 +415,7 @@ async def test_a_denial_names_the_role_that_is_needed_and_how_far_it_reaches(nod
     )
 
 
-async def test_a_job_is_told_of_the_binding_that_would_have_allowed_it(node, app):
+async def test_denial_explains_why_a_binding_did_not_match_the_jobs_token(node, app):
     missed = (("its claim 'env' differs", limit("admin")), ("it is a fork", limit("write")))
 
     error = await refusal(node, token("read", missed=missed), "write", APP)
@@ -435,7 +437,7 @@ async def review(node):
     await node.edge.access.guard.job().step()
 
 
-async def test_a_read_ends_with_its_grant_but_a_write_runs_on_to_the_gate(node, app):
+async def test_revoked_grant_aborts_a_running_read_but_not_a_running_write(node, app):
     user = node.user("write", "team/")
     read, write = [await running(node, user, action, APP) for action in ("read", "write")]
     await review(node)
@@ -447,7 +449,7 @@ async def test_a_read_ends_with_its_grant_but_a_write_runs_on_to_the_gate(node, 
     assert write.ended_by is None
 
 
-async def test_a_read_ends_if_its_repository_moves_out_of_reach(node, app):
+async def test_read_is_aborted_if_its_repository_moves_to_an_unreadable_path(node, app):
     read = await running(node, node.user("read", "team/"), "read", APP)
     node.rename(app, "secret/app")
     await review(node)
@@ -455,7 +457,7 @@ async def test_a_read_ends_if_its_repository_moves_out_of_reach(node, app):
     assert read.ended_by.path == APP
 
 
-async def test_a_read_of_the_past_ends_when_the_past_is_closed(node, app):
+async def test_historical_read_is_aborted_when_historical_views_are_closed(node, app):
     set_past(node, FILE_ADMIN, app, is_open=True)
     read = await running(node, node.user("read", app), "read", APP + THEN)
     await review(node)
@@ -466,7 +468,7 @@ async def test_a_read_of_the_past_ends_when_the_past_is_closed(node, app):
     assert isinstance(read.ended_by, PermissionDenied)
 
 
-async def test_a_request_that_has_proposed_is_neither_ended_nor_counted(node, app):
+async def test_disabling_a_user_does_not_abort_a_request_that_has_already_proposed(node, app):
     user = node.user("write", app)
     early, late = [await running(node, user, "write", APP) for _ in range(2)]
     late.has_proposed = True
@@ -479,7 +481,7 @@ async def test_a_request_that_has_proposed_is_neither_ended_nor_counted(node, ap
     assert node.edge.base.metrics.requests_ended._value.get() == 1
 
 
-async def test_a_long_review_lets_others_run_and_skips_what_has_finished_meanwhile(node, guard):
+async def test_long_access_recheck_yields_and_skips_finished_requests(node, guard):
     user, close = node.user(), mock.Mock()
     guard.contexts.update(RequestContext(guard, user, close) for _ in range(300))
     node.change_access(disable_user={"user": user.user, "disabled": True})
@@ -489,7 +491,7 @@ async def test_a_long_review_lets_others_run_and_skips_what_has_finished_meanwhi
     assert 0 < close.call_count < 300
 
 
-async def test_an_idle_guest_is_reviewed_each_time_and_a_user_only_after_a_change(node, guard):
+async def test_idle_guest_is_always_rechecked_and_a_user_only_after_an_access_change(node, guard):
     user = node.user("read", "/")
     guest = Identity("team/:guest", revalidator=SimpleNamespace(now=lambda: guest))
 

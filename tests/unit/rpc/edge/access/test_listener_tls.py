@@ -104,7 +104,9 @@ async def shown(port: int, context: ssl.SSLContext) -> x509.Certificate:
     return x509.load_der_x509_certificate(der)
 
 
-async def test_the_clusters_ca_signs_for_what_is_advertised(tmp_path: Path, http_port: int) -> None:
+async def test_cluster_ca_issues_a_server_certificate_for_the_advertised_host(
+    tmp_path: Path, http_port: int
+) -> None:
     listener = Listener(tmp_path)
     runner = await serve(listener.certificate(), http_port)
     try:
@@ -138,7 +140,9 @@ async def test_old_versions_of_tls_are_refused(tmp_path: Path, http_port: int) -
         await runner.cleanup()
 
 
-async def test_a_changed_file_is_taken_without_a_restart(tmp_path: Path, http_port: int) -> None:
+async def test_changed_certificate_is_reloaded_without_a_restart(
+    tmp_path: Path, http_port: int
+) -> None:
     listener = Listener(tmp_path, certificate_file="web.pem", key_file="web.key")
     first = listener.write_pair(["localhost"])
     certificate = listener.certificate()
@@ -168,7 +172,7 @@ async def test_a_changed_file_is_taken_without_a_restart(tmp_path: Path, http_po
         await runner.cleanup()
 
 
-async def test_what_is_not_usable_does_not_replace_what_is(
+async def test_unusable_certificate_does_not_replace_the_working_one(
     tmp_path: Path, http_port: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = Listener(tmp_path, certificate_file="web.pem", key_file="web.key")
@@ -196,7 +200,7 @@ async def test_what_is_not_usable_does_not_replace_what_is(
         await runner.cleanup()
 
 
-async def test_who_has_no_certificate_of_the_client_ca_is_not_heard(
+async def test_client_without_a_certificate_from_the_client_ca_is_refused(
     tmp_path: Path, http_port: int
 ) -> None:
     listener = Listener(tmp_path, client_ca_file="clients.pem")
@@ -228,7 +232,7 @@ async def test_who_has_no_certificate_of_the_client_ca_is_not_heard(
         await runner.cleanup()
 
 
-def test_a_certificate_of_the_ca_is_issued_again_in_time(tmp_path: Path) -> None:
+def test_certificate_from_the_cluster_ca_is_reissued_before_it_expires(tmp_path: Path) -> None:
     listener = Listener(tmp_path)
     certificate = listener.certificate()
     before = certificate.credentials()
@@ -253,7 +257,9 @@ def test_a_certificate_of_the_ca_is_issued_again_in_time(tmp_path: Path) -> None
         (lambda s: s.write_pair(["localhost"], days=-1), "expired at"),
     ],
 )
-def test_each_mistake_in_a_file_is_named(tmp_path: Path, spoil: Any, expected: str) -> None:
+def test_each_error_in_a_certificate_or_key_file_is_named(
+    tmp_path: Path, spoil: Any, expected: str
+) -> None:
     listener = Listener(tmp_path, certificate_file="web.pem", key_file="web.key")
     listener.write_pair(["localhost"])
     spoil(listener)
@@ -261,7 +267,7 @@ def test_each_mistake_in_a_file_is_named(tmp_path: Path, spoil: Any, expected: s
         listener.certificate()
 
 
-def test_without_a_ca_key_the_next_command_is_named(tmp_path: Path) -> None:
+def test_missing_ca_key_error_suggests_certificate_issue(tmp_path: Path) -> None:
     listener = Listener(tmp_path)
     listener.cluster = listener.cluster.model_copy(update={"ca_key_file": None})
     with pytest.raises(ConfigError, match="quorepo certificate issue"):
@@ -280,7 +286,7 @@ def test_a_certificate_from_the_future_is_replaced_without_a_warning(tmp_path, c
     assert "expires soon" not in caplog.text
 
 
-def test_a_moved_link_is_followed(tmp_path):
+def test_retargeted_certificate_symlink_is_followed(tmp_path):
     versions = []
     for days in (30, 60):
         (folder := tmp_path / str(days)).mkdir()

@@ -90,20 +90,20 @@ async def status(login):
 
 
 @pytest.mark.parametrize("token", ["eyes-only", "v1.two.dots", "ey.süß.token"])
-async def test_a_chosen_token_may_resemble_a_signed_one(node, logins, token):
+async def test_user_chosen_token_that_resembles_a_jwt_is_accepted(node, logins, token):
     user = node.user().user
     add_token(node, user, token)
 
     assert (await logins.by_header(f"Bearer {token}")).user == user
 
 
-async def test_a_right_token_does_not_count_under_an_unknown_scheme(logins):
+async def test_valid_token_with_an_unknown_auth_scheme_is_refused(logins):
     header = basic("git", TOKEN).replace("Basic", "Negotiate")
 
     assert await status(logins.by_header(header)) == 401
 
 
-async def test_a_users_token_does_not_capture_the_callers_with_that_login_name(node, logins):
+async def test_basic_auth_user_name_is_not_matched_against_stored_tokens(node, logins):
     user = node.user().user
     for token in ("git", "oauth2\n"):
         add_token(node, user, token)
@@ -136,14 +136,14 @@ async def test_the_first_user_of_a_cluster_logs_in_on_a_node_that_lags(new_node,
         assert (await logins.by_header(f"Bearer {token}")).user == "ada"
 
 
-async def test_a_node_without_state_knows_only_the_users_of_its_file(logins):
+async def test_node_without_state_authenticates_only_the_users_file(logins):
     with without_state():
         assert (await logins.for_git(f"Bearer {TOKEN}", APP, "")).user == "admin"
         for header in ("", FOREIGN):
             assert await status(logins.for_git(header, APP, "")) == 401
 
 
-async def test_a_node_without_a_majority_does_not_call_a_token_of_ours_wrong(node, logins):
+async def test_unknown_quorepo_token_without_a_majority_is_unavailable_not_401(node, logins):
     user = node.user().user
 
     with cut_off(node):
@@ -152,7 +152,7 @@ async def test_a_node_without_a_majority_does_not_call_a_token_of_ours_wrong(nod
         assert await status(logins.by_header(FOREIGN)) == 401
 
 
-async def test_only_the_first_use_of_a_day_is_recorded(node, logins):
+async def test_token_use_is_recorded_once_a_day(node, logins):
     identity = node.user()
     logins.revalidate(identity)
     assert logins.used == {identity.proof.value}
@@ -164,7 +164,7 @@ async def test_only_the_first_use_of_a_day_is_recorded(node, logins):
     assert not logins.used
 
 
-async def test_a_sealed_folder_limits_the_readers_of_the_file_but_not_its_admins(node, logins):
+async def test_sealed_folder_restricts_users_file_readers_but_not_admins(node, logins):
     users = {"admin": TOKEN, "monitor": TokenDigest.of(LONG, "read")}
     logins.users_file.users = FileUsers(users)
     assert (await logins.by_header(f"Bearer {LONG}")).reads_all
@@ -187,7 +187,7 @@ async def test_an_issuers_token_may_name_only_ids_and_gets_no_expiry_warning(nod
     assert not identity.warning
 
 
-async def test_an_audience_must_be_ours_and_not_only_contain_it(node, logins):
+async def test_token_audience_must_match_exactly_and_not_as_a_substring(node, logins):
     sign = add_issuer(node)
 
     for audience in ("us", ["them", "us"]):
@@ -196,7 +196,7 @@ async def test_an_audience_must_be_ours_and_not_only_contain_it(node, logins):
         assert await status(logins.by_header(f"Bearer {sign(aud=audience)}")) == 401
 
 
-async def test_a_revocation_ends_no_subject_whose_name_only_looks_like_the_revoked(node, logins):
+async def test_revoking_a_subject_does_not_revoke_a_similarly_named_one(node, logins):
     sign = add_issuer(node)
     revoked, other = sign(sub="forge:ada"), sign(sub="ada")
     node.change_access(revoke_issued={"issuer": "forge", "sub": "forge:ada"})
@@ -205,13 +205,15 @@ async def test_a_revocation_ends_no_subject_whose_name_only_looks_like_the_revok
     assert (await logins.by_header(f"Bearer {other}")).user == "forge:ada"
 
 
-async def test_a_refusal_tells_the_audience_only_to_an_issuer_without_a_url(node, logins):
+async def test_wrong_audience_error_reveals_the_audience_only_for_an_issuer_without_a_url(
+    node, logins
+):
     for sign, is_told in [(add_issuer(node), True), (add_sign_on(node), False)]:
         error = await refusal(logins.by_header(f"Bearer {sign(aud='them')}"))
         assert ("'us'" in error.message) == is_told
 
 
-async def test_a_persons_token_gets_no_extra_time_for_the_issuers_clock(node, logins):
+async def test_sign_on_token_gets_no_clock_skew_leeway(node, logins):
     now_s = node.edge.base.clock.now_ms() // 1000
     times = {"iat": now_s - 600, "exp": now_s - 1}
 
@@ -219,7 +221,7 @@ async def test_a_persons_token_gets_no_extra_time_for_the_issuers_clock(node, lo
     assert await status(logins.by_header(f"Bearer {add_sign_on(node)(**times)}")) == 401
 
 
-async def test_a_token_for_our_client_alone_needs_no_claim_azp(node, logins):
+async def test_azp_claim_is_required_only_with_several_audiences(node, logins):
     sign = add_sign_on(node)
 
     for claims in ({"aud": "us"}, {"aud": ["us"]}, {"aud": ["us", "them"], "azp": "us"}):
@@ -227,7 +229,7 @@ async def test_a_token_for_our_client_alone_needs_no_claim_azp(node, logins):
     assert await status(logins.by_header(f"Bearer {sign(aud=['us', 'them'])}")) == 401
 
 
-async def test_a_minted_token_does_not_pass_to_the_next_owner_of_its_makers_token(node, logins):
+async def test_minted_token_is_invalid_once_its_parent_token_moves_to_another_user(node, logins):
     maker, heir = node.user("read").user, node.user("admin").user
     add_token(node, maker, LONG)
     identity = await logins.by_header(f"Bearer {LONG}")
@@ -253,7 +255,9 @@ async def test_without_a_login_callback_there_are_no_guests(node, logins):
     assert await status(logins.by_key(KEY)) == 401
 
 
-async def test_a_callback_gets_an_unknown_token_with_its_login_name(node, logins, callbacks):
+async def test_login_callback_receives_an_unknown_token_with_its_login_name(
+    node, logins, callbacks
+):
     add_login_callback(node)
 
     for header, credential in [
@@ -266,7 +270,9 @@ async def test_a_callback_gets_an_unknown_token_with_its_login_name(node, logins
     assert await logins.by_key(KEY) == GUEST
 
 
-async def test_no_callback_gets_a_credential_of_ours_or_of_a_forge(node, logins, callbacks):
+async def test_quorepo_and_forge_credentials_are_never_sent_to_a_login_callback(
+    node, logins, callbacks
+):
     add_login_callback(node)
     add_cache(node, "cache/")
     user = node.user().user
@@ -286,7 +292,7 @@ async def test_no_callback_gets_a_credential_of_ours_or_of_a_forge(node, logins,
     callbacks.assert_not_awaited()
 
 
-async def test_a_token_that_nobody_can_check_fetches_only_what_is_public(node, logins, callbacks):
+async def test_unverifiable_token_fetches_only_public_repositories(node, logins, callbacks):
     add_login_callback(node)
     callbacks.side_effect = NoLoginCallback("unknown token")
     node.grant(ANYONE, "read", node.create(APP))
@@ -295,7 +301,7 @@ async def test_a_token_that_nobody_can_check_fetches_only_what_is_public(node, l
     assert await status(logins.for_fetch(FOREIGN, node.create("team/private").path)) == 401
 
 
-async def test_a_node_that_may_lag_catches_up_before_it_trusts_a_guests_link(node, logins):
+async def test_lagging_node_catches_up_before_trusting_a_guests_link(node, logins):
     assert await logins.by_sealed(Credential("secret"), APP) == GUEST
     assert node.core.read_indexes == 0
 
@@ -307,7 +313,7 @@ async def test_a_node_that_may_lag_catches_up_before_it_trusts_a_guests_link(nod
 # ---- caches
 
 
-async def test_the_forge_is_asked_only_where_it_decides(node, logins, forge):
+async def test_forge_is_asked_only_for_folders_where_it_decides_access(node, logins, forge):
     add_cache(node, "cache/")
     add_cache(node, "plain/", forge_decides=False)
 
@@ -321,7 +327,7 @@ async def test_the_forge_is_asked_only_where_it_decides(node, logins, forge):
     assert await logins.for_git("", CACHED, "") == ANONYMOUS
 
 
-async def test_no_token_of_ours_goes_to_the_forge(node, logins, forge):
+async def test_quorepo_tokens_are_never_sent_to_the_forge(node, logins, forge):
     add_cache(node, "cache/")
     user, sign = node.user().user, add_issuer(node)
     for token in (LONG, "short", "from-a-file\n"):
@@ -353,7 +359,7 @@ async def test_no_token_of_ours_goes_to_the_forge(node, logins, forge):
         assert (await logins.for_git(f"Bearer {token}", CACHED, "")).user == "callback"
 
 
-async def test_other_credentials_go_to_the_forge(node, logins):
+async def test_foreign_credentials_are_sent_to_the_forge(node, logins):
     add_cache(node, "cache/")
     add_token(node, node.user().user, "jenkins")
     signed = jwt.encode({"iss": "another forge"}, jwt.Key.from_secret(b"x" * 32))
@@ -372,7 +378,7 @@ async def test_a_token_from_another_node_does_not_go_to_the_forge(node, logins):
         assert (await logins.for_git(f"Bearer {LONG}", CACHED, "")).user == user
 
 
-async def test_a_cache_refuses_a_forges_token_so_that_git_keeps_it(node, logins, forge):
+async def test_cache_refuses_a_forge_token_with_403_so_that_git_keeps_it(node, logins, forge):
     add_cache(node, "cache/", "app")
     add_cache(node, "cache/plain/", forge_decides=False)
     node.mirror(node.create("left/app"), is_sealed=True)

@@ -73,5 +73,5 @@ def test_advice_names_only_valid_patterns():
     assert meant_by("{main,a..b}") == []
 
 
-def test_an_overlong_pattern_is_not_translated():
+def test_overlong_pattern_gets_no_suggestion():
     assert meant_by("main," * 52) == []

@@ -62,28 +62,28 @@ def rules_of(node, app):
         ({"require_signatures": False}, False),
     ],
 )
-def test_only_an_equally_strict_signature_rule_vouches_for_history(change, expected):
+def test_signature_rule_is_satisfied_only_by_an_equally_strict_rule(change, expected):
     strict = rule("main", require_signatures=True, set_from="team/", pushers=frozenset({"alice"}))
     assert dataclasses.replace(strict, **change).satisfies(strict) == expected
 
 
-def test_a_tokens_limit_protects_refs_and_a_size_limit_does_not():
+def test_token_ref_limit_counts_as_protection_but_a_size_limit_does_not():
     assert token_limit("agent/*").protects
     assert rule("main", no_delete=True).protects
     assert not rule("main", max_file_bytes=1).protects
 
 
-def test_only_a_rule_without_wildcards_names_refs():
+def test_only_a_rule_without_wildcards_has_literal_ref_names():
     assert rule("main").literal_names == [MAIN, b"refs/tags/main"]
     assert rule("main*").literal_names == token_limit("main").literal_names == []
 
 
-def test_a_rule_tells_where_its_refs_can_be():
+def test_rule_exposes_the_ref_prefixes_that_it_can_match():
     assert rule("heads/release/*").starts == [b"refs/heads/release/"]
     assert token_limit("agent/*").starts == [b""]
 
 
-def test_a_cache_is_warned_only_of_restrictions_that_hold_for_its_owner():
+def test_cache_owner_is_warned_only_of_restrictions_that_apply_to_it():
     exempt = rule("*", no_delete=True, pushers=frozenset({"alice"}), protected_files=("/ci/",))
     assert exempt.cache_failures == []
 
@@ -107,7 +107,7 @@ def test_a_cache_is_warned_only_of_restrictions_that_hold_for_its_owner():
     ],
     ids=["user", "linked user", "file's user", "issuer's", "minted", "callback's"],
 )
-async def test_a_caller_has_only_the_pusher_names_of_its_own_source(node, app, identity, names):
+async def test_pusher_names_of_a_caller_depend_on_its_login_source(node, app, identity, names):
     node.rule(app, "main", no_delete=True)
     assert pusher_names(node.edge.replica.directory, caller_name(identity)) == names
 
@@ -159,7 +159,7 @@ async def test_a_refusal_that_readers_can_see_names_no_users(node, app, rules_of
 
 
 @pytest.mark.parametrize("flag", ["no_force", "no_delete"])
-async def test_a_token_can_carry_each_protection_alone(rules_of, flag):
+async def test_token_can_set_no_force_or_no_delete_independently(rules_of, flag):
     refs = RefLimit("main", **{flag: True}), RefLimit("topic")
     _limit, own = rules_of(Identity("job", limits=(WRITING._replace(refs=refs),)))
 
@@ -167,7 +167,7 @@ async def test_a_token_can_carry_each_protection_alone(rules_of, flag):
     assert own.matches(MAIN)
 
 
-async def test_a_limit_to_refs_counts_as_minted_unless_an_issuer_has_set_it(rules_of):
+async def test_ref_limit_of_a_token_counts_as_minted_unless_an_issuer_set_it(rules_of):
     claimed = WRITING._replace(refs=(RefLimit("topic"),))
     limits = claimed, claimed._replace(is_minted=True), WRITING._replace(parts=(claimed,)), WRITING
 
@@ -203,7 +203,7 @@ async def test_a_push_mirror_neither_reserves_refs_nor_may_write(node, app, rule
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
-async def test_nobody_is_advised_to_remove_a_sealed_mirror(node, app, rules_of, is_sealed):
+async def test_refusal_does_not_advise_removing_a_sealed_mirror(node, app, rules_of, is_sealed):
     node.mirror(app, is_sealed=is_sealed)
     [reserved] = rules_of(ADMIN)
     assert ("remove it" in reserved.name) != is_sealed
@@ -263,7 +263,7 @@ def test_a_refusal_mentions_only_the_other_rules_that_could_stop_a_pusher():
     assert who_can_push(refusing, [narrower, narrower]) == f"{text} (3 rules apply)"
 
 
-def test_a_refusal_without_names_to_show_says_what_to_do():
+def test_refusal_by_a_rule_without_editors_suggests_the_file_editor_option():
     assert who_can_push(token_limit("topic"), []) == ""
     assert "--file-editor" in who_can_edit(rule("*"))
     assert "only alice can change it" in who_can_edit(rule("*", shown_editors="alice"))

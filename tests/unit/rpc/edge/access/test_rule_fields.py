@@ -22,11 +22,11 @@ from quorepo.v1 import options_pb2
 from quorepo.v1.rule_pb2 import Rule, SetRuleRequest
 
 
-def test_each_field_of_a_rule_has_an_entry():
+def test_every_rule_proto_field_is_classified():
     assert {*RESTRICTIONS, *OTHER_FIELDS} == set(Rule.DESCRIPTOR.fields_by_name)
 
 
-def test_a_new_field_of_a_rule_states_its_level_and_needs_no_field_in_the_request():
+def test_new_rule_field_must_declare_a_feature_level_and_add_no_request_field():
     without_level = [
         field.number
         for field in Rule.DESCRIPTOR.fields
@@ -43,7 +43,7 @@ def test_a_new_field_of_a_rule_states_its_level_and_needs_no_field_in_the_reques
     assert holders == [2, 80, 90]
 
 
-def test_the_gate_gets_each_restriction_of_refs():
+def test_ref_rule_has_a_field_for_each_ref_restriction():
     of_refs = set(fields_with(Trait.OF_REFS))
     assert of_refs == {field.name for field in dataclasses.fields(RefRule)} & set(RESTRICTIONS)
     assert of_refs >= set(fields_with(Trait.PROTECTS | Trait.CHECKS_ANCESTRY))

@@ -31,7 +31,7 @@ def test_a_short_rsa_key_and_a_key_of_another_kind_are_refused():
             public_key(pem(key))
 
 
-def test_a_private_key_is_refused_even_behind_its_public_key():
+def test_pem_with_a_private_key_after_the_public_key_is_refused():
     key = KEYS["EdDSA"]()
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -47,12 +47,12 @@ def test_an_issuers_name_is_ascii(name):
         issuer_of(jwt.encode({"iss": name}, jwt.Key.from_secret(b"x" * 32)).encode())
 
 
-def test_only_write_includes_read():
+def test_write_implies_read_but_create_and_delete_do_not():
     assert AccessClaims(operations=("write",)).limit().actions == {"write", "read"}
     assert AccessClaims(operations=("create", "delete")).limit().actions == {"create", "delete"}
 
 
-def test_a_token_limited_to_refs_is_valid_with_the_key_of_each_release():
+def test_ref_limited_token_verifies_with_the_current_and_the_0_14_key():
     key = b"k" * 32
     claims = {"iss": "quorepo", "sub": "ada", "exp": 1, "maker": "ada", "maker_id": "0" * 16}
     limited = MintedClaims(reach=[{"refs": []}], **claims)

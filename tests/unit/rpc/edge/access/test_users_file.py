@@ -45,7 +45,7 @@ def test_keys_belong_to_users_with_or_without_a_token(tmp_path: Path) -> None:
     assert load_tokens(path).keys() == {"admin", "dev"}
 
 
-def test_what_is_no_usable_key_is_refused(tmp_path: Path) -> None:
+def test_invalid_weak_or_duplicate_ssh_key_is_refused(tmp_path: Path) -> None:
     good = line(ed25519.Ed25519PrivateKey.generate())
     weak = line(rsa.generate_private_key(65537, 1024))
     for keys, expected in [
@@ -62,7 +62,7 @@ def test_what_is_no_usable_key_is_refused(tmp_path: Path) -> None:
             load_ssh_keys(users(tmp_path / "tokens", text))
 
 
-def test_nobody_with_a_token_is_refused(tmp_path: Path) -> None:
+def test_users_file_without_any_token_is_refused(tmp_path: Path) -> None:
     """URLs of bundles are signed with the digests: without any, everybody could sign them."""
     keys = json.dumps([line(ed25519.Ed25519PrivateKey.generate())])
     for text in ("", f'dev = {{ role = "write", ssh_keys = {keys} }}\n'):
@@ -70,7 +70,7 @@ def test_nobody_with_a_token_is_refused(tmp_path: Path) -> None:
             load_tokens(users(tmp_path / "tokens", text))
 
 
-def test_a_public_key_is_no_token_and_the_other_users_stay(tmp_path):
+def test_user_whose_token_is_a_public_key_is_ignored_and_others_are_kept(tmp_path):
     for key in (
         ed25519.Ed25519PrivateKey.generate(),
         ec.generate_private_key(ec.SECP256R1()),

@@ -6,7 +6,7 @@ from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 
 
-async def test_only_an_admin_of_all_gets_the_listing_with_hidden_refs(node):
+async def test_only_a_global_admin_lists_hidden_refs(node):
     visible = VisibleRefs(node.edge.access.guard, GitSection(hidden_refs=("refs/internal",)))
     view = mock.Mock()
     view.refs_view.return_value = "all refs"

@@ -36,7 +36,7 @@ async def pages(visible, identity, limit=10, **options):
     return found
 
 
-async def test_a_token_that_only_deletes_undeletes_nothing(node, visible):
+async def test_undelete_needs_a_token_with_both_read_and_delete(node, visible):
     row = await deleted(node, node.create("team/app"))
 
     assert visible.may_undelete(token("read", "delete"), row)
@@ -61,7 +61,7 @@ async def test_only_admins_could_read_a_deleted_repository_of_a_sealed_folder(no
     assert not visible.could_read(node.user("read"), row)
 
 
-async def test_a_listing_has_what_a_token_names_and_what_is_public(node, visible):
+async def test_listing_has_the_repositories_in_the_tokens_scope_and_public_ones(node, visible):
     for path in ("open/app", "team/app", "team/app2", "team/app/part", "zoo/app"):
         node.create(path)
     node.grant(ANYONE, "read", "open/")
@@ -75,9 +75,7 @@ async def test_a_listing_has_what_a_token_names_and_what_is_public(node, visible
     ]
 
 
-async def test_without_access_settings_only_the_users_of_the_file_find_repositories(
-    new_node, visible
-):
+async def test_without_access_settings_only_users_file_users_see_repositories(new_node, visible):
     app, monitor = new_node.create("team/app"), Identity("monitor", "read")
 
     assert visible.may_read(monitor, app.repository_id)
@@ -85,7 +83,7 @@ async def test_without_access_settings_only_the_users_of_the_file_find_repositor
     assert await pages(visible, ANONYMOUS) == [[]]
 
 
-async def test_a_listing_has_only_what_its_filter_chooses(node, visible):
+async def test_listing_has_only_repositories_that_match_the_filter(node, visible):
     for path in ("team/app", "team/lib"):
         node.create(path)
 
@@ -105,7 +103,7 @@ async def test_a_page_ends_early_only_at_a_readable_path(node, visible, monkeypa
     assert await pages(visible, reader) == [["team/a", "team/c"], ["team/d"]]
 
 
-async def test_the_deleted_are_listed_across_batches_and_pages(node, visible, monkeypatch):
+async def test_deleted_repositories_are_listed_across_batches_and_pages(node, visible, monkeypatch):
     monkeypatch.setattr(listings, "_FOUND_MAX", 1)
     rows = [await deleted(node, node.create(f"team/{name}")) for name in "abc"]
     rows.sort(key=lambda row: row.repository_id)
@@ -115,7 +113,7 @@ async def test_the_deleted_are_listed_across_batches_and_pages(node, visible, mo
     assert await visible.undeletable_page(Identity("admin"), after, 2, "") == (rows[2:], "")
 
 
-async def test_a_user_of_the_file_finds_all_that_it_may_undelete(node, visible):
+async def test_users_file_user_lists_deleted_repositories_that_it_may_undelete(node, visible):
     app = node.create("team/app")
     name = node.user("admin", app).user
     row = await deleted(node, app, frees_path=False)  # so the grant has not ended yet

@@ -26,7 +26,7 @@ def trail_in(folder, bytes_max=200_000, reserve_bytes=0):
     return AuditTrail(folder / "audit", bytes_max, DiskReserve(folder, reserve_bytes), lambda: 1)
 
 
-def test_a_line_torn_anywhere_costs_only_that_line(tmp_path):
+def test_torn_write_loses_only_the_torn_line(tmp_path):
     FileSet(tmp_path, "a", 10_000).append(at(1, 2))
     (file,) = tmp_path.iterdir()
     whole = file.read_bytes()
@@ -37,7 +37,7 @@ def test_a_line_torn_anywhere_costs_only_that_line(tmp_path):
         assert (kept(restarted), kept(restarted, 2)) == (at(1, 3), at(3))
 
 
-def test_a_wrong_bit_never_changes_or_hides_a_record_silently(tmp_path):
+def test_flipped_bit_never_changes_or_hides_a_record_silently(tmp_path):
     file_set = FileSet(tmp_path, "a", 10_000)
     file_set.append(at(1, 2, 3))
     (file,) = tmp_path.iterdir()
@@ -49,7 +49,7 @@ def test_a_wrong_bit_never_changes_or_hides_a_record_silently(tmp_path):
         assert file_set.scan("n1", Query(Key(0), 10)).unreadable == [file.name] * (len(found) < 3)
 
 
-def test_a_lost_file_is_named(tmp_path):
+def test_missing_audit_file_is_reported_as_unreadable(tmp_path):
     file_set = FileSet(tmp_path, "a", 10_000)
     file_set.append(at(*range(500)))
     assert not file_set.scan("n1", Query(Key(0), 1000)).unreadable
@@ -118,7 +118,7 @@ def test_nothing_is_appended_to_a_file_that_ends_in_a_bad_block(tmp_path, monkey
     assert kept(restarted) == at(1, 2)
 
 
-async def test_floods_leave_the_refusals_of_other_users(tmp_path):
+async def test_flood_of_refusals_does_not_evict_those_of_other_users(tmp_path):
     trail = trail_in(tmp_path)
     trail.refusals.count(Entry(user="ada", action="before"), "ada")
     for counter in trail.counters.values():
@@ -130,7 +130,7 @@ async def test_floods_leave_the_refusals_of_other_users(tmp_path):
     assert sum(file.stat().st_size for file in (tmp_path / "audit").iterdir()) <= 200_000
 
 
-async def test_what_could_not_be_written_is_counted_and_told_once(tmp_path, caplog):
+async def test_unwritten_entries_are_counted_and_the_error_is_logged_once(tmp_path, caplog):
     trail = trail_in(tmp_path)
     (tmp_path / "audit").touch()
     for _ in range(3):
@@ -145,7 +145,7 @@ async def test_what_could_not_be_written_is_counted_and_told_once(tmp_path, capl
 
 
 @pytest.mark.parametrize("setting", [{"bytes_max": 0}, {"reserve_bytes": 2**60}])
-async def test_nothing_is_written_when_it_is_off_or_the_disk_is_full(tmp_path, setting):
+async def test_nothing_is_written_when_auditing_is_off_or_the_disk_is_full(tmp_path, setting):
     trail = trail_in(tmp_path, **setting)
     trail.reads.count(Entry(action="fetch"))
     await trail.write()

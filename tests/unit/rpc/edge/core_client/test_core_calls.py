@@ -45,7 +45,7 @@ async def calls(servicer: Servicer | None = None) -> AsyncIterator[tuple[CoreCal
             yield client, path
 
 
-async def test_answers_find_their_questions() -> None:
+async def test_concurrent_calls_all_get_a_response() -> None:
     async with calls() as (client, _):
         answers = await asyncio.gather(*(client.call(ASKED, 5.0) for _ in range(100)))
         assert {answer.positions[0].index for answer in answers} == {5}
@@ -54,7 +54,7 @@ async def test_answers_find_their_questions() -> None:
 @pytest.mark.parametrize(
     ("group", "code"), [(8, grpc.StatusCode.UNAVAILABLE), (9, grpc.StatusCode.UNKNOWN)]
 )
-async def test_errors_have_the_codes_of_grpc(group: int, code: grpc.StatusCode) -> None:
+async def test_errors_carry_grpc_status_codes(group: int, code: grpc.StatusCode) -> None:
     async with calls() as (client, _):
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await client.call(core_pb2.CoreReadIndexRequest(groups=[group]), 5.0)
@@ -62,7 +62,7 @@ async def test_errors_have_the_codes_of_grpc(group: int, code: grpc.StatusCode) 
         assert (await client.call(ASKED, 5.0)).positions  # the connection stands
 
 
-async def test_a_question_too_large_is_refused_before_it_is_sent() -> None:
+async def test_oversized_request_is_refused_before_it_is_sent() -> None:
     async with calls() as (client, _):
         command = log_pb2.Command(actor="x" * MESSAGE_BYTES_MAX).SerializeToString()
         with pytest.raises(grpc.aio.AioRpcError) as raised:
@@ -71,7 +71,7 @@ async def test_a_question_too_large_is_refused_before_it_is_sent() -> None:
 
 
 @pytest.mark.parametrize("garbage", [b"\xff" * 64, b"GET / HTTP/1.1\r\n\r\n" * 4])
-async def test_what_is_no_frame_ends_its_connection_and_no_other(garbage: bytes) -> None:
+async def test_invalid_frame_closes_only_its_own_connection(garbage: bytes) -> None:
     async with calls() as (client, path):
         reader, writer = await asyncio.open_unix_connection(str(path.with_suffix(".calls")))
         writer.write(garbage)
@@ -96,7 +96,7 @@ async def test_an_unknown_method_or_message_is_an_error() -> None:
         writer.close()
 
 
-def test_an_edge_that_is_gone_leaves_no_error_behind() -> None:
+def test_edge_disconnect_causes_no_uncaught_exception_in_the_core() -> None:
     """The core logged an exception that nobody had caught for each answer it could not give. Both
     processes run on uvloop, which does not take what is written to a closed connection."""
 

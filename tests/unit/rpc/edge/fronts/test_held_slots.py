@@ -12,7 +12,7 @@ from quorepo.rpc.edge.request.request_context import has_client_left
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-async def test_only_a_client_that_left_counts_as_a_timeout(leaves):
+async def test_slot_release_reports_a_disconnect_only_if_the_request_was_cancelled(leaves):
     streams = [await asyncio.open_connection(sock=end) for end in socket.socketpair()]
     edge, front = (Link(*pair) for pair in streams)
     seen, is_held, is_done = asyncio.Future(), asyncio.Event(), asyncio.Event()

@@ -22,7 +22,7 @@ def rows():
         return [NodeCounts(file.fileno(), row) for row in range(3)]
 
 
-def test_processes_that_may_die_admit_the_calls_that_one_process_would(rows):
+def test_admission_across_crashing_processes_matches_a_single_process(rows):
     processes = [NodeCalls(12, counts) for counts in rows]
     single = Shares(12)
     noise = random.Random(1)
@@ -46,7 +46,7 @@ def test_processes_that_may_die_admit_the_calls_that_one_process_would(rows):
     assert min(verdicts.count(True), verdicts.count(False)) > 500
 
 
-async def test_the_bodies_of_other_processes_count_against_a_large_request(rows, monkeypatch):
+async def test_body_memory_limit_counts_the_bodies_in_other_processes(rows, monkeypatch):
     async def read():
         async def chunks():
             yield bytes(2 * MIB)

@@ -27,7 +27,7 @@ async def start_relay(stack, handler, tls=None):
     return outer.sockets[0].getsockname()[1]
 
 
-async def test_a_request_never_becomes_the_rest_of_an_unread_body():
+async def test_next_request_is_not_consumed_as_the_rest_of_an_unread_body():
     async def answer_at_once(request):
         return web.Response(text=f"{request.method}!")
 

@@ -13,14 +13,14 @@ from quorepo.storage.errors import OutcomeUnknown
 
 
 @pytest.mark.parametrize(("reports", "is_up"), [(2, True), (3, False)])
-def test_a_silent_front_gets_no_more_connections(reports, is_up):
+def test_front_that_misses_three_polls_is_marked_down(reports, is_up):
     front = ConnectedFront(mock.Mock(), mock.Mock(), is_up=True)
     for _ in range(reports):
         front.note_missed_poll()
     assert front.is_up == is_up
 
 
-async def test_a_cancel_is_uncertain_while_a_front_is_silent(tmp_path):
+async def test_cancel_outcome_is_unknown_while_a_front_does_not_answer(tmp_path):
     fronts = Fronts(0, None, None, None, None, EdgeMetrics(), tmp_path)
     link = mock.Mock(call=mock.AsyncMock(side_effect=[b"", TimeoutError]))
     fronts._fronts.append(ConnectedFront(link, mock.Mock(), is_up=True))
@@ -31,7 +31,7 @@ async def test_a_cancel_is_uncertain_while_a_front_is_silent(tmp_path):
 
 @pytest.mark.parametrize("header", ["Bearer token", f"{SCHEME}token"])
 @pytest.mark.parametrize("proof", [None, "a token's digest"])
-async def test_a_front_serves_no_caller_without_a_proof(header, proof):
+async def test_front_serves_a_fetch_locally_only_if_the_login_has_a_proof(header, proof):
     log_in = mock.AsyncMock(return_value=mock.Mock(proof=proof))
     routing = HttpRouting(
         cookies=None, handover=None, relay=None, site=None, sources=mock.Mock(),

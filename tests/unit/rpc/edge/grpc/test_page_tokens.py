@@ -8,7 +8,7 @@ from quorepo.storage.errors import InvalidArgument
 
 
 @pytest.mark.parametrize("content", [b"[]", b"[" * 100_000], ids=["list", "nested"])
-def test_a_token_with_other_json_is_an_invalid_argument(content):
+def test_page_token_with_unexpected_json_is_an_invalid_argument(content):
     key = PageKey("query")
     with pytest.raises(InvalidArgument):
         decoded_page(key, key.token(content), numbers=["skip"])

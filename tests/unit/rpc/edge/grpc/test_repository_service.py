@@ -12,7 +12,7 @@ CALLS = repository_pb2.DESCRIPTOR.services_by_name["RepositoryService"].methods
 READS = {call.name: object() for call in CALLS if not described(call).changes}
 
 
-def test_only_a_front_may_lack_the_handlers_of_writes():
+def test_only_a_read_only_service_may_lack_write_handlers():
     service = RepositoryService(SimpleNamespace(**READS), reads_only=True)
     assert service.FsckRepository is READS["FsckRepository"]
 
@@ -20,7 +20,7 @@ def test_only_a_front_may_lack_the_handlers_of_writes():
         RepositoryService(SimpleNamespace(**READS))
 
 
-def test_a_front_may_not_lack_the_handler_of_a_read():
+def test_read_only_service_must_have_every_read_handler():
     reads = SimpleNamespace(**READS)
     del reads.FsckRepository
 

@@ -74,7 +74,7 @@ def test_the_pages_name_each_file_once_and_only_unneeded_files_are_released(node
     assert node.release([*NAMES, ORPHAN]) == [*NAMES[:3], ORPHAN]
 
 
-def test_a_stale_a_superseded_and_another_cluster_s_node_release_nothing(node):
+def test_stale_superseded_or_foreign_node_releases_no_files(node):
     with pytest.raises(Rejected, match="the request names another"):
         node.release(NAMES, cluster_id="other")
     for files in (["zz"], NAMES * 200):
@@ -95,14 +95,14 @@ def test_a_file_in_the_backlog_is_needed_because_its_upload_may_be_under_way(nod
     assert node.page().needed == [NAMES[5]]
 
 
-def test_a_paused_node_releases_nothing(node):
+def test_node_with_deletion_paused_releases_no_files(node):
     node.told.condition.deletion_pause_s = 60
     with pytest.raises(DeletionPaused):
         node.release(NAMES)
     assert len(node.page().unneeded) == 3
 
 
-def test_a_rejected_command_releases_nothing_because_the_epoch_goes_on(node):
+def test_rejected_release_command_releases_no_files(node):
     async def propose(*_):
         return result_of(node.machine.apply(log_pb2.Release(tier_id=b"other")))
 
@@ -130,14 +130,14 @@ def test_a_file_that_is_pushed_just_before_the_command_is_not_released(node):
     assert node.release([new.digest.hex(), ORPHAN]) == [ORPHAN]
 
 
-def test_a_cluster_without_a_tier_refuses_both_calls(node):
+def test_listing_and_release_are_refused_without_a_tier(node):
     with Machine() as node.machine:
         for call in (node.page, lambda: node.release(NAMES)):
             with pytest.raises(Rejected, match="not enabled"):
                 call()
 
 
-def test_the_place_names_the_key_if_the_node_can_read_it(tmp_path):
+def test_tier_location_has_the_key_id_only_if_the_key_file_is_readable(tmp_path):
     key = b"k" * 32
     key_file = tmp_path / "key"
     with Machine() as machine:

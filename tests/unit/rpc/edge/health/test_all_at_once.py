@@ -107,7 +107,7 @@ def test_the_verdict_is_unavailable_exactly_when_no_node_accepts_pushes(first):
 
 
 @pytest.mark.parametrize("first", ASKED)
-def test_without_a_working_majority_no_disk_is_given_up_and_no_refused_command_advised(first):
+def test_advice_without_a_majority_never_wipes_a_disk_or_needs_a_majority(first):
     for states, found in all_cases(first):
         if not has_majority(states):
             steps = " ".join(problem.next_step for problem in found.problems)
@@ -118,7 +118,7 @@ def test_without_a_working_majority_no_disk_is_given_up_and_no_refused_command_a
 
 
 @pytest.mark.parametrize("first", ASKED)
-def test_no_running_node_is_to_be_started(first):
+def test_advice_never_says_to_start_a_running_node(first):
     def named(verb, text):
         lists = re.findall(rf"\b{verb} (?:\d of )?(n\d(?:, n\d)*)", text)
         return {name for names in lists for name in names.split(", ")}
@@ -143,7 +143,7 @@ def test_no_running_node_is_to_be_started(first):
         (["empty"] * 3, "no_group", "waiting to be replaced", "check the mounts on n1"),
     ],
 )
-def test_a_shared_cause_comes_first_with_one_step(states, kind, cause, step):
+def test_cause_shared_by_all_nodes_is_listed_first_with_one_next_step(states, kind, cause, step):
     first, *rest = assess(status_of(dict(zip(VOTERS, states, strict=True)))).problems
 
     assert (first.kind, cause in first.what, step in first.next_step) == (kind, True, True)
@@ -151,13 +151,13 @@ def test_a_shared_cause_comes_first_with_one_step(states, kind, cause, step):
     assert not re.search(r"restart|election|firewall|port|quorepo \w", other_steps)
 
 
-def test_a_node_that_was_stopped_for_a_fixed_release_is_to_be_started():
+def test_advice_starts_stopped_nodes_once_a_fixed_release_is_installed():
     status = status_of({"n1": "core restarting", "n2": "stopped", "n3": "stopped"})
     steps = [one.next_step for one in assess(status).problems if one.kind == "node_silent"]
     assert [step.startswith("start it once") for step in steps] == [True, True]
 
 
 @pytest.mark.parametrize("state", ["wrong", "wrong, 0.13", "empty", "hung"])
-def test_with_a_working_majority_one_bad_disk_is_still_replaced(state):
+def test_one_bad_disk_with_a_healthy_majority_gets_replace_advice(state):
     problems = assess(status_of({"n1": "sound", "n2": "sound", "n3": state})).problems
     assert any("quorepo node replace n3" in problem.next_step for problem in problems)

@@ -350,7 +350,7 @@ def test_each_situation_has_its_verdict(name):
     assert all(problem.next_step for problem in found.problems)
 
 
-def test_a_pending_restart_is_named_and_leaves_a_rolling_restart_healthy():
+def test_pending_restart_is_reported_but_the_cluster_stays_healthy():
     status = picture()
     for node in status.nodes[1:]:
         node.needs_restart.append("backup.url")
@@ -360,7 +360,7 @@ def test_a_pending_restart_is_named_and_leaves_a_rolling_restart_healthy():
     assert "n2, n3: backup.url" in found.problems[0].what
 
 
-def test_a_removed_member_is_never_to_be_started_as_it_is():
+def test_advice_exports_and_empties_a_removed_member_before_starting_it():
     for change in (recovered, old_ones_run):
         status = picture()
         change(status)
@@ -378,7 +378,7 @@ def too_old(position):
     return node(position, version="0.13.0", level=BASE_LEVEL - 1)
 
 
-def test_a_running_node_that_is_too_old_comes_before_the_lost_majority():
+def test_running_outdated_node_is_reported_before_the_lost_majority():
     all_of(too_old(1), too_old(2), down(2), leaderless)(status := picture())
     replica(1, connected=False, reachable=False)(status)
 
@@ -390,13 +390,13 @@ def test_a_running_node_that_is_too_old_comes_before_the_lost_majority():
     assert "systemctl start" in steps(status, "node_silent")
 
 
-def test_dead_nodes_that_are_too_old_do_not_hide_how_to_recover():
+def test_dead_outdated_nodes_do_not_suppress_the_recovery_advice():
     all_of(too_old(1), too_old(2), down(1, 2), leaderless)(status := picture())
     assert "cluster recover" in steps(status, "no_majority")
     assert "install this release on n2, n3" in steps(status, "too_old")
 
 
-def test_a_node_that_is_too_old_names_only_the_old_peers_that_it_is_connected_to():
+def test_outdated_node_names_only_the_outdated_peers_connected_to_it():
     all_of(too_old(0), too_old(1), too_old(2), replica(1, connected=False))(status := picture())
     assert "install this release on n1, n3, and on any other old node" in steps(status, "too_old")
 
@@ -407,7 +407,7 @@ def test_the_network_is_not_blamed_for_a_node_that_is_too_old():
     assert ("too_old" in kinds, "disconnected" in kinds) == (True, False)
 
 
-def test_an_old_node_that_its_running_peers_refuse_names_that_cause_first():
+def test_outdated_node_refused_by_its_peers_reports_its_version_first():
     all_of(too_old(0), too_old(1), too_old(2), leaderless)(status := picture())
     all_of(replica(1, connected=False), replica(2, connected=False))(status)
     assert assess(status).problems[0].kind == "too_old"
@@ -429,7 +429,7 @@ def held_below_the_base(*upgraded):
     return status
 
 
-def test_a_level_held_below_the_base_stops_the_pushes_of_upgraded_nodes():
+def test_feature_level_held_below_the_base_stops_pushes_on_upgraded_nodes():
     assert assess(held_below_the_base()).verdict == "healthy"
 
     found = assess(held_below_the_base(1))
@@ -453,7 +453,7 @@ def second_site(status):
         all_of(node(position, member="learner"), replica(position, votes=False))(status)
 
 
-def test_the_survivor_with_the_longest_log_goes_on():
+def test_recovery_is_advised_on_the_survivor_with_the_longest_log():
     all_of(second_site, replica(1, match_index=5001))(status := picture())
     assert "stop n2; on n2: quorepo cluster take-over" in steps(status, "no_majority")
     assert "promote" not in steps(status, "learner")
@@ -490,14 +490,14 @@ def test_a_superseded_cluster_serves_nothing():
     assert assess(status).served.startswith("nothing at n1 (its cluster was superseded")
 
 
-def test_nodes_of_the_version_before_are_assessed_without_their_condition():
+def test_older_nodes_that_report_no_condition_are_assessed_as_healthy():
     status = picture()
     for one in status.nodes:
         one.ClearField("condition")
     assert assess(status).verdict == "healthy"
 
 
-def test_what_several_groups_have_is_told_once():
+def test_problem_shared_by_several_groups_is_reported_once():
     status = picture()
     status.groups.add().CopyFrom(status.groups[0])
     status.groups[1].group = 7
@@ -509,13 +509,13 @@ def test_what_several_groups_have_is_told_once():
 
 
 @pytest.mark.parametrize(("nodes", "told"), [(1, 0), (2, 1), (3, 0)])
-def test_a_small_cluster_is_healthy_as_it_is(nodes, told):
+def test_clusters_of_one_to_three_nodes_are_healthy(nodes, told):
     found = assess(picture(nodes))
     assert found.verdict == "healthy"
     assert [problem.severity for problem in found.problems] == ["info"] * told
 
 
-def test_the_exit_code_tells(run: Run):
+def test_health_command_exits_3_for_an_unavailable_cluster(run: Run):
     result = run("cluster", "health", "-o", "json")
     document = json.loads(result.stdout)
     assert (result.exit_code, document["verdict"]) == (3, "unavailable")
@@ -551,7 +551,7 @@ def with_far_node(far, round_trip_ms, **values):
     return status
 
 
-def test_a_far_follower_is_no_problem_and_a_far_leader_is():
+def test_distant_leader_is_a_problem_but_a_distant_follower_is_not():
     assert not assess(with_far_node("n3", 120)).problems
     status = with_far_node("n1", 120)
     (problem,) = assess(status).problems
@@ -582,7 +582,7 @@ def test_a_node_that_lags_by_one_entry_for_long_is_slow(position, names_link):
 
 
 @pytest.mark.parametrize(("name", "severity"), [("n2", "info"), ("typo", "warning")])
-def test_a_leader_that_is_not_preferred_is_told(name, severity):
+def test_leader_that_is_not_preferred_is_reported(name, severity):
     status = picture()
     status.nodes[0].condition.preferred_leaders.append(name)
     assert [(p.kind, p.severity) for p in assess(status).problems] == [
@@ -632,7 +632,7 @@ def test_unstable_links_warn_but_cost_no_vote_and_no_readiness():
     assert "may fail" not in found.next_failure
 
 
-def test_a_recovery_is_never_advised_on_a_disk_that_it_assumes_lost():
+def test_recovery_is_advised_on_the_node_whose_disk_is_not_stalled():
     all_of(*(condition(position, write_stalled_ms=4000) for position in (0, 2)))(
         status := picture()
     )
@@ -660,13 +660,13 @@ COPYING = all_of(condition(2, lag_ms=64_000, copying=True), replica(2, match_ind
         (3, all_of(COPYING, down(1)), "pushes are already waiting for n3"),
     ],
 )
-def test_a_voter_whose_log_lags_for_long_is_no_spare(voters, change, next_failure):
+def test_long_lagging_voter_does_not_count_toward_failure_tolerance(voters, change, next_failure):
     change(status := picture(voters))
     assert assess(status).next_failure == next_failure
 
 
 @pytest.mark.parametrize(("ready", "verdict"), [(True, "degraded"), (False, "unavailable")])
-def test_a_leader_that_waits_for_a_copy_is_told_with_the_cure(ready, verdict):
+def test_leader_waiting_for_a_lagging_follower_is_reported_with_the_fix(ready, verdict):
     all_of(COPYING, down(1), node(0, ready=ready), node(2, ready=ready))(status := picture())
     found = assess(status)
     assert (found.verdict, "everything" in found.meaning) == (verdict, False)
@@ -681,7 +681,7 @@ def test_a_cluster_that_serves_nothing_is_unavailable_whatever_the_cause():
 
 
 @pytest.mark.parametrize(("copying", "words"), [(True, "steadily"), (False, "no files")])
-def test_a_slow_node_tells_whether_its_copy_moves(copying, words):
+def test_lagging_node_report_says_whether_copying_makes_progress(copying, words):
     condition(2, lag_ms=25_000, copying=copying)(status := picture())
     assert assess(status).problems[0].what.endswith(words)
 
@@ -699,7 +699,9 @@ def test_a_slow_node_tells_whether_its_copy_moves(copying, words):
         ({"node": 20, "http": 20, "CA": 20}, 3650, "degraded", ["ca_expires"]),
     ],
 )
-def test_an_expiry_is_named_early_and_degrades_late(days_left, lifetime_days, verdict, kinds):
+def test_certificate_expiry_warns_early_and_degrades_health_only_when_close(
+    days_left, lifetime_days, verdict, kinds
+):
     status = picture()
     for one in status.nodes[1:]:
         for use, days in days_left.items():
@@ -730,7 +732,7 @@ def url(position, state, address="https://user:hush@lb.invalid"):
     ],
     ids=["own", "shared with an older node", "another node reaches it", "drained", "never"],
 )
-def test_only_a_url_that_has_stopped_working_degrades(changes, verdict, kind):
+def test_only_a_url_that_has_stopped_working_degrades_health(changes, verdict, kind):
     status = picture()
     all_of(*changes)(status)
     found = assess(status)
@@ -742,7 +744,7 @@ def test_only_a_url_that_has_stopped_working_degrades(changes, verdict, kind):
 
 
 @pytest.mark.parametrize("link", ["connected", "connected_to_leader"])
-def test_a_voter_that_raft_hears_is_not_lost(link):
+def test_silent_voter_still_connected_over_raft_is_not_counted_as_lost(link):
     status = picture()
     all_of(down(1, 2), replica(1, **{link: True}), replica(2, **{link: True}))(status)
     found = assess(status)
@@ -754,7 +756,7 @@ def test_a_voter_that_raft_hears_is_not_lost(link):
 @pytest.mark.parametrize(
     ("change", "kind"), [(all_of(), "name_unresolved"), (down(2), "node_silent")]
 )
-def test_a_name_that_does_not_resolve_leads_to_its_setting(change, kind):
+def test_unresolvable_host_name_suggests_the_advertise_host_setting(change, kind):
     status = picture()
     all_of(change, node(2, unresolved_host="n3"))(status)
     advised = [one.kind for one in assess(status).problems if "advertise.host" in one.next_step]
@@ -774,7 +776,7 @@ def test_no_node_takes_pushes_while_log_time_is_ahead():
     assert assess(status).served == "clones only at n1, n2, n3 (log time is ahead)"
 
 
-def test_next_failure_promises_no_pushes_that_the_tier_refuses():
+def test_next_failure_forecast_mentions_pushes_refused_by_the_tier_backlog():
     status = picture()
     status.tier.new_backlog_bytes = 2000
     status.tier.nodes.add(name="n2", backlog_bytes_max=1000)
@@ -796,7 +798,7 @@ def test_silent_core_behind_an_answering_edge_points_to_the_peer_port():
     assert "peer port at n3:7423" in problem.next_step
 
 
-def test_stalled_disks_are_not_said_to_stop_the_reads_that_their_leader_still_confirms():
+def test_stalled_disks_report_that_reads_may_fail_rather_than_do_fail():
     status = picture()
     all_of(*(condition(position, write_stalled_ms=4000) for position in range(3)))(status)
     (what,) = (one.what for one in group_problems(status) if one.kind == Kind.NO_MAJORITY)

@@ -29,7 +29,7 @@ def read(metrics):
     return {(s.name, s.labels.get("process")): s.value for f in families for s in f.samples}
 
 
-def test_workers_count_together_and_their_time_stays_when_they_end():
+def test_worker_metrics_are_summed_and_cpu_time_survives_worker_exit():
     metrics = ProcessMetrics()
     before = read(metrics)
     workers = [
@@ -57,7 +57,7 @@ def test_workers_count_together_and_their_time_stays_when_they_end():
     assert ended[cpu] >= running[cpu]
 
 
-def test_the_edge_tells_of_itself():
+def test_edge_process_reports_its_own_fds_memory_and_start_time():
     gc.collect()  # or it may close an earlier test's files between the two looks
     found = read(ProcessMetrics())
     with open(os.devnull):

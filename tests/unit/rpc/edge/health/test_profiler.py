@@ -21,7 +21,9 @@ _SAMPLED = (
     [(_SAMPLED, 100, "<module>"), (_SAMPLED, 0, "(rare stacks)"), (_BUSY, 100, "(no samples)")],
     ids=["sampled", "too many stacks", "silent"],
 )
-async def test_a_busy_worker_is_shown(tmp_path_factory, monkeypatch, program, stacks_max, expected):
+async def test_profile_includes_a_busy_worker_process(
+    tmp_path_factory, monkeypatch, program, stacks_max, expected
+):
     folder = tmp_path_factory.mktemp("p")
     os.mkfifo(folder / FIFO_NAME)
     monkeypatch.setenv(FOLDER_VARIABLE, str(folder))

@@ -27,14 +27,14 @@ def status(**fields):
         ({"access": {"workers_stalled": True}}, False),
     ],
 )
-def test_a_node_stays_only_if_nothing_but_its_speed_is_wrong(fields, stays):
+def test_slow_node_stays_in_service_only_if_it_has_no_other_problem(fields, stays):
     assert (
         SlowService(reads_in_time=True).stays_in_service(status(**fields), has_caught_up=True)
         == stays
     )
 
 
-def test_nodes_that_are_slow_in_turns_never_all_leave_on_stale_health_checks():
+def test_alternately_slow_nodes_never_all_leave_service_on_stale_health_checks():
     for seed in range(200):
         chance = random.Random(seed)
         nodes = [SlowService() for _ in range(3)]

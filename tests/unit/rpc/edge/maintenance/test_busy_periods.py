@@ -27,5 +27,5 @@ def packs(count, pack_bytes, apart_ms=0, **fields):
         (packs(9, SMALL), packs(1, LARGE, added_counter=INHERITED_COUNTER), False),
     ],
 )
-def test_only_a_thin_or_large_burst_is_copied(chosen, others, copies):
+def test_delta_search_is_deferred_only_for_thin_or_large_bursts_of_packs(chosen, others, copies):
     assert leaves_search_to_repack(chosen, [*others, *chosen]) == copies

@@ -56,7 +56,7 @@ def state(tmp_path, monkeypatch):
     store.close()
 
 
-async def test_a_look_reads_only_the_repositories_that_changed(state):
+async def test_scan_reads_only_the_repositories_that_changed(state):
     due = DueRepositories(state.reader, StorageSection(packs_max=3))
     assert await due.changed() == set()
     state.push(IDS[7], 9)
@@ -70,7 +70,7 @@ async def test_a_look_reads_only_the_repositories_that_changed(state):
     assert (due.to_merge, due.surplus_packs) == ({}, 0)
 
 
-async def test_a_look_hashes_no_history(state):
+async def test_scan_queries_the_transaction_history_only_once(state):
     due = DueRepositories(state.reader, StorageSection())
     await due.changed()
     state.push(IDS[7], 3)
@@ -86,7 +86,7 @@ async def test_a_look_hashes_no_history(state):
     ("prune_interval_s", "searches"),
     [(86_400.0, [8, 8, 8, 8, 8, 8, 2]), (150.0, [20, 20, 10]), (30.0, [50])],
 )
-async def test_the_first_search_reads_all_and_later_ones_share_a_round(
+async def test_first_scan_reads_all_repositories_and_later_scans_split_a_round(
     state, prune_interval_s, searches
 ):
     state.push(IDS[-1], 3)  # before the start
@@ -104,7 +104,7 @@ async def test_the_first_search_reads_all_and_later_ones_share_a_round(
     assert rounds == [set(IDS), set(IDS)]
 
 
-async def test_a_search_passes_by_repositories_whose_packs_are_too_young_for_a_prune(state):
+async def test_prune_scan_skips_repositories_whose_packs_are_too_recent(state):
     state.log.now_ms += 7_200_000
     state.push(IDS[0], 1)
     state.push("young", 4)
@@ -113,7 +113,7 @@ async def test_a_search_passes_by_repositories_whose_packs_are_too_young_for_a_p
     assert list(due.to_merge) == ["young"]
 
 
-async def test_after_a_start_each_repository_has_one_turn_a_day_for_a_repack(state, monkeypatch):
+async def test_each_repository_is_due_for_a_repack_once_a_day_after_startup(state, monkeypatch):
     monkeypatch.setattr(due_repositories, "REPACK_BYTES_MIN", 1)
     monkeypatch.setattr(due_repositories, "_SEARCHED_MIN", 100)
     due, by_hour = DueRepositories(state.reader, StorageSection()), []
@@ -125,7 +125,7 @@ async def test_after_a_start_each_repository_has_one_turn_a_day_for_a_repack(sta
     assert sorted(one for ids in by_hour for one in ids) == IDS
 
 
-async def test_the_first_round_of_a_large_site_takes_several_searches(state, monkeypatch):
+async def test_first_round_over_many_repositories_takes_several_scans(state, monkeypatch):
     monkeypatch.setattr(due_repositories, "_FIRST_SEARCHED_MIN", 20)
     monkeypatch.setattr(due_repositories, "_ASSUMED_REPOSITORIES", 100)
     due = DueRepositories(state.reader, StorageSection())
@@ -159,12 +159,14 @@ async def test_a_repack_waits_for_a_pause_but_ten_minutes_at_most(state, clock, 
     assert await repack_times(state, clock, busy_s) == times
 
 
-async def test_a_repack_waits_only_for_a_bounded_growth(state, clock, monkeypatch):
+async def test_repack_stops_waiting_for_idle_time_once_growth_exceeds_a_limit(
+    state, clock, monkeypatch
+):
     monkeypatch.setattr(busy_periods, "_GROWTH_BYTES_MAX", 1)
     assert await repack_times(state, clock, 60) == [20, 60]
 
 
-async def test_a_busy_repository_keeps_its_turn_and_delays_no_other(state, clock):
+async def test_busy_repository_stays_queued_for_repack_and_delays_no_other(state, clock):
     due = DueRepositories(state.reader, StorageSection())
     await due.recount_packs(IDS[:2])
     due.to_repack |= {IDS[1]: True, IDS[2]: False}

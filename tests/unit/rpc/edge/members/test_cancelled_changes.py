@@ -62,7 +62,7 @@ def done(api: Api, change_id: bytes) -> None:
     ordered(api, end)
 
 
-def test_a_promotion_that_cannot_finish_is_cancelled_and_others_go_on(api: Api) -> None:
+def test_cancelling_a_stuck_promotion_unblocks_other_membership_changes(api: Api) -> None:
     """The machine of n4 was dead: it held up all other changes, and `node cancel` was refused."""
     n4(api, votes=False)
     change_id = begun(api, PROMOTE)
@@ -74,7 +74,7 @@ def test_a_promotion_that_cannot_finish_is_cancelled_and_others_go_on(api: Api) 
     assert (again.change_id, again.state) == (change_id.hex(), DONE)
 
 
-def test_cancel_says_what_became_of_the_learner(api: Api, run: Run) -> None:
+def test_cancel_reports_that_the_node_stays_a_learner(api: Api, run: Run) -> None:
     n4(api, votes=False)
     begun(api, PROMOTE)
     said = run("node", "cancel")
@@ -82,7 +82,7 @@ def test_cancel_says_what_became_of_the_learner(api: Api, run: Run) -> None:
     assert said.stdout.startswith("cancelled: n4 stays a learner until it has caught up")
 
 
-def test_a_learner_that_was_to_be_promoted_is_not_kept_one_after_cancel(api: Api, run: Run) -> None:
+def test_cancelled_promotion_does_not_restore_the_keep_learner_flag(api: Api, run: Run) -> None:
     """The state forgot the mark of `node add --learner` when the promotion began."""
     add = log_pb2.BeginMembershipChange(
         kind=log_pb2.MEMBERSHIP_KIND_ADD, node="n4", replica_id="n4@a", peer_address="n4:1",
@@ -97,7 +97,7 @@ def test_a_learner_that_was_to_be_promoted_is_not_kept_one_after_cancel(api: Api
     assert (wanted.running, wanted.kept_learners) == (None, frozenset())
 
 
-def test_a_promotion_that_was_done_at_the_same_moment_is_told_as_done(api: Api, run: Run) -> None:
+def test_cancel_that_races_with_a_finished_promotion_reports_it_as_done(api: Api, run: Run) -> None:
     n4(api, votes=False)
     change_id = begun(api, PROMOTE)
     core = api.under_test.core
@@ -117,9 +117,7 @@ def test_a_promotion_that_was_done_at_the_same_moment_is_told_as_done(api: Api, 
 
 
 @pytest.mark.parametrize("votes", [True, False])
-def test_who_waits_for_a_promotion_hears_that_it_was_cancelled(
-    api: Api, run: Run, votes: bool
-) -> None:
+def test_waiting_promote_command_reports_a_cancellation(api: Api, run: Run, votes: bool) -> None:
     """It was told `done: promote n4`, whatever had ended the change."""
     n4(api, votes=votes)
     change_id = begun(api, PROMOTE)
@@ -130,7 +128,7 @@ def test_who_waits_for_a_promotion_hears_that_it_was_cancelled(
     assert ("promote n4 was cancelled meanwhile" in said.stderr) is not votes
 
 
-def test_a_promotion_is_not_called_done_when_no_node_can_tell(api, run, monkeypatch):
+def test_promotion_outcome_is_unknown_when_no_node_can_confirm_it(api, run, monkeypatch):
     async def no_leader(_limit):
         raise Unavailable("no leader")
 
@@ -146,7 +144,9 @@ def test_a_promotion_is_not_called_done_when_no_node_can_tell(api, run, monkeypa
 
 
 @pytest.mark.parametrize(("groups", "code"), [((0,), 1), ((0, 1), 0)])
-def test_a_demotion_is_done_only_if_no_group_has_kept_the_vote(api, run, monkeypatch, groups, code):
+def test_demotion_is_done_only_when_the_node_is_a_learner_in_every_group(
+    api, run, monkeypatch, groups, code
+):
     n4(api, votes=True)
     done(api, change_id := begun(api, log_pb2.MEMBERSHIP_KIND_DEMOTE))
     newest = [
@@ -162,14 +162,14 @@ def test_a_demotion_is_done_only_if_no_group_has_kept_the_vote(api, run, monkeyp
 
 
 @pytest.mark.parametrize("words", [("promote", "n3"), ("remove", "n4")])
-def test_the_id_of_another_change_does_not_make_this_one_done(api, run, words):
+def test_request_id_of_another_membership_change_does_not_report_success(api, run, words):
     n4(api, votes=True)
     done(api, change_id := begun(api, PROMOTE))
     said = run("node", *words, "--yes", "--request-id", str(uuid.UUID(bytes=change_id)))
     assert (said.exit_code, said.stdout) == (1, "")
 
 
-def test_a_removal_is_not_taken_back_and_the_way_out_is_told(api: Api, run: Run) -> None:
+def test_removal_cannot_be_cancelled_and_the_error_advises_waiting(api: Api, run: Run) -> None:
     """Some group may have let the replica go already."""
     n4(api, votes=True)
     begun(api, REMOVE)
@@ -182,7 +182,7 @@ def test_a_removal_is_not_taken_back_and_the_way_out_is_told(api: Api, run: Run)
     assert "node cancel" not in busy.stderr
 
 
-def test_the_way_out_of_a_removal_names_what_it_waits_for() -> None:
+def test_advice_for_a_stuck_removal_names_what_it_waits_for() -> None:
     status = core_pb2.CoreStatus()
     for role, reason in (("leader", "only 1 can be reached"), ("follower", "old"), ("leader", "")):
         status.views.add().groups.add(role=role, waits_for=reason)

@@ -25,16 +25,16 @@ async def finish(reached, **running):
     return await Members(core, reads).finish_upgrade(nodes, asked)
 
 
-async def test_the_rise_to_the_base_needs_no_stopped_member_and_goes_no_further():
+async def test_upgrade_to_the_base_level_ignores_stopped_members_and_stops_there():
     rise = await finish(BASE_LEVEL - 1, n1=BASE_LEVEL + 1, n2=BASE_LEVEL)
     assert rise == (BASE_LEVEL - 1, BASE_LEVEL)
 
 
-async def test_the_rise_to_the_base_does_not_end_a_running_older_member():
+async def test_upgrade_to_the_base_level_is_refused_while_an_older_member_runs():
     with pytest.raises(Rejected, match="an older quorepo runs on n3"):
         await finish(BASE_LEVEL - 1, n1=BASE_LEVEL, n2=BASE_LEVEL, n3=BASE_LEVEL - 1)
 
 
-async def test_a_rise_above_the_base_needs_every_member():
+async def test_upgrade_above_the_base_level_needs_every_member():
     with pytest.raises(Rejected, match="not serving: n3"):
         await finish(BASE_LEVEL, n1=BASE_LEVEL + 1, n2=BASE_LEVEL + 1)

@@ -47,7 +47,7 @@ def picture(
     return status
 
 
-def test_the_arithmetic_of_the_issue() -> None:
+def test_plan_shows_voters_majority_and_tolerated_failures() -> None:
     plan = remove_plan(picture("n1", "n2", "n3", dead=("n3",)), "n3")
     assert plan.groups[0].arithmetic == (
         "3 voters, 2 reachable, majority 2; after removal 2 voters, majority 2, tolerates 0 "
@@ -74,7 +74,7 @@ def test_the_arithmetic_of_the_issue() -> None:
         (("n1", "n2", "n3", "n4", "n5"), ("n4", "n5"), "n5", False),
     ],
 )
-def test_what_would_lose_the_majority_is_refused(
+def test_removal_that_would_lose_the_majority_is_refused(
     nodes: tuple[str, ...], dead: tuple[str, ...], goes: str, refused: bool | None
 ) -> None:
     plan = remove_plan(picture(*nodes, dead=dead), goes)
@@ -86,13 +86,13 @@ def test_what_would_lose_the_majority_is_refused(
         assert ("would lose its majority" in " ".join(plan.refusals)) is refused
 
 
-def test_the_last_node_never_goes() -> None:
+def test_last_node_cannot_be_removed() -> None:
     plan = remove_plan(picture("n1"), "n1")
     assert list(plan.impossible) == ["group 1: nobody would be left"]
 
 
 @pytest.mark.parametrize("plan_of", ["remove", "replace"])
-def test_the_last_full_copy_of_a_pack_is_not_given_up(plan_of: str) -> None:
+def test_change_that_would_lose_the_last_copy_of_a_pack_is_refused(plan_of: str) -> None:
     def lost(status: core_pb2.CoreStatus) -> list[str]:
         plan = (
             remove_plan(status, "n3")
@@ -113,14 +113,14 @@ def test_the_last_full_copy_of_a_pack_is_not_given_up(plan_of: str) -> None:
     assert lost(picture(*three, behind=("n2",), missing={"n1": [PACK]})) == last
 
 
-def test_a_node_that_lacks_more_packs_than_it_names_is_no_full_copy() -> None:
+def test_node_with_a_truncated_list_of_missing_packs_is_not_counted_as_a_copy() -> None:
     """It names a thousand at most: that it did not name one was taken for having it."""
     status = picture("n1", "n2", "n3", missing={"n1": [PACK], "n2": [OTHER_PACK]})
     status.views[1].groups[0].packs_missing = 2000
     assert "the last full copy" in remove_plan(status, "n3").refusals[0]
 
 
-def test_who_is_there_or_is_not_there_is_said() -> None:
+def test_plan_for_an_unknown_node_or_an_existing_member_is_impossible() -> None:
     three = picture("n1", "n2", "n3")
     assert "is already a member" in add_plan(three, "n2", "n2@b", keep_learner=False).impossible[0]
     assert "there is no node 'n9'" in remove_plan(three, "n9").impossible[0]
@@ -135,19 +135,19 @@ def test_who_is_there_or_is_not_there_is_said() -> None:
     assert "after promotion 4 voters, majority 3" in promotion.groups[0].arithmetic
 
 
-def test_a_dead_learner_that_would_vote_is_refused_when_it_costs_the_majority() -> None:
+def test_promoting_a_dead_learner_is_refused_if_it_would_lose_the_majority() -> None:
     status = picture("n1", "n2", "n3", "n4", dead=("n3", "n4"), learners=("n4",))
     assert "would lose its majority" in vote_plan(status, "n4", votes=True).refusals[0]
 
 
-def test_somebody_stays_who_may_lead() -> None:
+def test_change_that_leaves_no_eligible_leader_is_refused() -> None:
     drained = picture("n1", "n2", "n3", drained=("n2", "n3"))
     assert "nobody would be left who may lead" in remove_plan(drained, "n1").refusals[0]
     assert "no other node" in drain_plan(drained, "n1", draining=True).impossible[0]
     assert not drain_plan(picture("n1", "n2", "n3"), "n1", draining=True).impossible
 
 
-def test_the_leadership_goes_to_a_voter_that_may_have_it() -> None:
+def test_leadership_transfer_needs_an_eligible_voter() -> None:
     status = picture("n1", "n2", "n3", "n4", dead=("n3",), learners=("n4",), drained=("n2",))
     assert list(transfer_plan(status, (1,), "n9").impossible) == [
         "there is no node 'n9'; see: quorepo node list"
@@ -164,14 +164,14 @@ def test_a_leader_does_not_hand_over_to_itself() -> None:
     assert list(transfer_plan(status, (1,), "n2").steps) == ["group 1: n1 hands over to n2"]
 
 
-def test_what_leaves_no_failure_to_tolerate_is_warned_of() -> None:
+def test_plan_warns_if_no_failure_would_be_tolerated_afterwards() -> None:
     plan = remove_plan(picture("n1", "n2", "n3"), "n3")
     assert list(plan.warnings) == ["group 1 would tolerate no failure"]
     assert "n1 transfers its leadership" in list(remove_plan(picture("n1", "n2"), "n1").steps)
 
 
 @pytest.mark.parametrize(("serves", "refused"), [("", False), ("c", False), ("other", True)])
-def test_a_node_is_forgotten_unless_it_serves_another_cluster(serves: str, refused: bool) -> None:
+def test_forget_is_refused_if_the_node_serves_another_cluster(serves: str, refused: bool) -> None:
     found = core_pb2.IdentifyNodeResponse(cluster_id=serves)
     plan = forget_plan(picture("n1", "n2"), "n3", found)
     assert plan.groups[0].before == plan.groups[0].after
@@ -179,7 +179,7 @@ def test_a_node_is_forgotten_unless_it_serves_another_cluster(serves: str, refus
     assert ["stop it first" in refusal for refusal in plan.refusals] == [True] * refused
 
 
-def test_a_lagging_voter_is_not_counted_on() -> None:
+def test_lagging_voter_does_not_count_toward_the_majority() -> None:
     status = picture("n1", "n2", "n3", behind=("n3",))
     assert not drain_plan(status, "n1", draining=True).warnings
     status.views[2].condition.lag_ms = 64_000

@@ -48,11 +48,11 @@ def problems(*states):
         (({}, {}, BEHIND), "next_failure", "do not stop another voter"),
     ],
 )
-def test_the_step_fits_the_other_nodes(states, kind, words):
+def test_advice_for_a_state_problem_depends_on_the_other_nodes(states, kind, words):
     assert words in problems(*states)[kind].next_step
 
 
-def test_a_dispute_that_the_third_voter_waits_for_does_not_forbid_its_own_way_out():
+def test_advice_for_diverged_states_does_not_forbid_the_stop_that_fixes_them():
     found = problems({"differs_from": ["n2"]}, {"differs_from": ["n1"]}, BEHIND)
 
     assert "on n1, n2, and choose" in found["state_differs"].next_step
@@ -78,7 +78,7 @@ def test_the_restart_that_ends_a_repair_is_not_blamed_on_a_firewall(is_ready, st
     assert problem.next_step.startswith(start)
 
 
-def test_two_histories_are_never_settled_by_trusting_one_state():
+def test_diverged_log_histories_are_critical_and_advise_keeping_every_disk():
     status = CoreStatus(groups=[{"group": 1, "replicas": VOTERS}])
     for node, other, histories in (("n2", "n3", []), ("n3", "n2", ["n2"])):
         groups = [{"group": 1, "other_histories": histories}]

@@ -43,7 +43,7 @@ def node(monkeypatch):
     return node
 
 
-async def test_a_busy_node_is_not_taken_for_a_distant_one(node):
+async def test_busy_node_does_not_request_its_read_index_early(node):
     for _ in range(3):
         await node.serve(QUICK_S, 1)
         node.now_s += 3600
@@ -51,7 +51,7 @@ async def test_a_busy_node_is_not_taken_for_a_distant_one(node):
         assert not await node.asks_ahead()
 
 
-async def test_a_node_asks_ahead_while_the_majority_is_far(node):
+async def test_node_requests_its_read_index_early_while_the_majority_is_distant(node):
     await node.serve(SLOW_S, 3)
     assert await node.asks_ahead()
 

@@ -13,7 +13,7 @@ def queries(count):
     return query_workers.QueryWorkers(mock.MagicMock(), count, 64, StorageLimits(), lambda: None)
 
 
-async def test_outsiders_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(monkeypatch):
+async def test_anonymous_callers_get_a_quarter_of_the_workers_and_a_user_the_rest(monkeypatch):
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 3600)
     workers, working, end = queries(8), [], asyncio.Event()
 
@@ -33,7 +33,7 @@ async def test_outsiders_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(m
     assert len(working) == 14
 
 
-async def test_the_cpu_of_a_question_with_a_process_of_its_own_is_counted(monkeypatch):
+async def test_cpu_of_a_query_in_a_dedicated_process_is_accounted(monkeypatch):
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 0)
     monkeypatch.setattr(WorkerPool, "start", mock.AsyncMock())
     account = mock.Mock()
@@ -50,7 +50,7 @@ async def test_the_cpu_of_a_question_with_a_process_of_its_own_is_counted(monkey
     own.charge_running_jobs.assert_called_once()
 
 
-async def test_slow_questions_about_one_repository_hold_up_no_other_and_no_other_user(monkeypatch):
+async def test_slow_queries_on_one_repository_block_no_other_repository_or_user(monkeypatch):
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 0)
     workers, working, end = queries(2), [], asyncio.Event()
 

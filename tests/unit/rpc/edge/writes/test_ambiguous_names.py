@@ -31,7 +31,7 @@ def with_files(pattern, **more):
     return rule(pattern, protected_files=("/ci/",), **more)
 
 
-def test_the_rivals_of_a_branch_are_the_other_refs_that_git_tries_for_its_names():
+def test_ambiguous_names_of_a_branch_follow_gits_ref_lookup_rules():
     by_name = ["x", "tags/x", "remotes/x", "remotes/x/HEAD"]
     by_longer_names = [
         place.format(name)
@@ -54,24 +54,24 @@ def test_the_rivals_of_a_branch_are_the_other_refs_that_git_tries_for_its_names(
         ("heads/HEAD", "HEAD"),
     ],
 )
-def test_a_new_ref_may_not_hide_a_protected_one(name, rival):
+def test_new_ref_may_not_shadow_a_protected_ref(name, rival):
     assert refused([name], [kept("heads/[xm]*")], ["heads/x"]) == {name: rival}
     assert refused([name], [kept("heads/other")], ["heads/x"]) == {}
 
 
-def test_only_a_tag_hides_a_branch_in_a_clone():
+def test_only_a_tag_can_shadow_a_remote_tracking_branch_in_a_clone():
     assert refused(["heads/origin/x", "remotes/origin/x"], [kept("heads/x")], ["heads/x"]) == {}
 
 
-def test_only_a_remotes_head_stands_for_its_folder():
+def test_tag_ending_in_head_does_not_shadow_its_parent_name():
     assert refused(["tags/x/HEAD"], [kept("*")], ["tags/x"]) == {}
 
 
-def test_a_rule_for_the_default_branch_leaves_other_rivals_free():
+def test_rule_for_the_default_branch_allows_other_ambiguous_names():
     assert refused(["tags/x"], [kept("main")], ["heads/x"]) == {}
 
 
-def test_a_protected_ref_may_not_come_beside_a_rival():
+def test_protected_ref_cannot_be_created_if_its_name_is_ambiguous():
     assert refused(["tags/v1"], [kept("tags/*")], ["heads/v1"]) == {"tags/v1": "heads/v1"}
 
 
@@ -87,30 +87,30 @@ def test_a_protected_ref_may_not_come_beside_a_rival():
         ("tags/x", "*", {}),
     ],
 )
-def test_a_missing_rival_counts_only_if_a_rule_or_the_new_name_spells_it_out(
+def test_missing_ref_is_protected_only_if_a_rule_or_the_new_name_spells_it_out(
     name, pattern, expected
 ):
     assert refused([name], [kept(pattern)]) == expected
 
 
-def test_a_token_for_tags_cannot_hide_a_branch():
+def test_token_limited_to_tags_cannot_shadow_a_branch():
     found = refused(["tags/x", "tags/y"], [token_limit("tags/*")], ["heads/x"])
     assert found == {"tags/x": "heads/x"}
 
 
 @pytest.mark.parametrize("names", [["heads/x", "tags/x"], ["tags/x", "heads/x"]])
-def test_of_two_new_rivals_the_protected_one_gets_the_name_or_else_the_branch(names):
+def test_of_two_new_ambiguous_refs_the_protected_one_wins_or_else_the_branch(names):
     assert refused(names, [kept("tags/*")]) == {"heads/x": "tags/x"}
     assert refused(names, [kept("*")]) == {"tags/x": "heads/x"}
 
 
-def test_a_rule_for_only_files_allows_rivals_if_it_covers_both():
+def test_files_only_rule_allows_ambiguous_names_if_it_covers_both_refs():
     assert refused(["tags/x", "tags/heads/y"], [with_files("*")], ["heads/x"]) == {}
 
     for strict in with_files("heads/*"), with_files("*", no_delete=True):
         assert refused(["tags/x"], [strict], ["heads/x"]) == {"tags/x": "heads/x"}
 
 
-def test_a_rule_for_only_files_allows_no_rival_of_the_default_branch():
+def test_files_only_rule_refuses_a_tag_named_like_the_default_branch():
     found = refused(["tags/main", "tags/x", "heads/x"], [with_files("*")], coming_head="heads/x")
     assert found == {"tags/main": "heads/main", "tags/x": "heads/x"}

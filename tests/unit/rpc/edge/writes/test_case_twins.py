@@ -63,7 +63,7 @@ def rival(name, existing, protecting, *, hidden=(), lookups=None):
         ("Team/Main", "team/main"),
     ],
 )
-def test_a_twin_of_a_protected_ref_is_found(name, existing):
+def test_case_variant_of_a_protected_ref_is_found(name, existing):
     protecting = rule("*")
     assert rival(name, [existing], protecting) is None, "this rule holds for both"
 
@@ -73,16 +73,16 @@ def test_a_twin_of_a_protected_ref_is_found(name, existing):
 
 
 @pytest.mark.parametrize("name", ["Mai", "Mains", "Main-2", "x/Main", "main2", "Other"])
-def test_other_names_are_free(name):
+def test_names_that_are_not_case_variants_are_allowed(name):
     assert rival(name, ["main", "other"], rule("main")) is None
 
 
-def test_a_ref_in_a_twin_of_a_protected_folder_would_appear_in_that_folder():
+def test_ref_in_a_case_variant_of_a_protected_folder_is_detected():
     assert rival("Release/2", ["release/1"], rule("release/*")) == "release/2"
     assert rival("Release/2", ["release/1"], rule("release/1")) is None
 
 
-def test_a_twin_of_its_folder_does_not_bar_a_limited_token():
+def test_case_variant_of_its_folder_does_not_block_a_ref_limited_token():
     limit = rule("agent/*", is_inverted=True)
     assert rival("agent/1", ["Agent", "AGENT/2"], limit) is None
     assert rival("agent/2", ["Agent", "AGENT/2"], limit) == "AGENT/2"
@@ -103,14 +103,14 @@ def test_a_long_new_name_needs_few_lookups():
     assert len(lookups) < 20
 
 
-def test_a_flood_of_spellings_is_not_followed():
+def test_search_gives_up_on_too_many_case_variants():
     spellings = ["".join(one) for one in itertools.product(*zip("feature", "FEATURE", strict=True))]
     with pytest.raises(SearchTooLarge):
         rival("feature-1", spellings, rule("*n"))
     assert rival("feature-1", spellings, rule("main", pattern="main")) is None
 
 
-def test_the_search_finds_what_a_comparison_with_all_names_finds():
+def test_case_variant_search_matches_a_brute_force_comparison():
     chance = random.Random(1)
     letters = [*"aAsS-\u00df\u017f\u00e9\u00c9\ud55c\udcff", "e\u0301", "ss", "\u1112\u1161\u11ab"]
 

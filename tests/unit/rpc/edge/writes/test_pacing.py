@@ -50,7 +50,7 @@ def test_writers_on_a_congested_node_start_together_within_a_bounded_wait():
     [(1, FAST_S), (2, FAST_S), (10, SLOW_S)],
     ids=["one writer", "two writers", "a distant leader"],
 )
-def test_slow_rounds_without_congestion_delay_nobody(writers, first_s):
+def test_slow_commits_without_congestion_delay_no_writer(writers, first_s):
     async def run():
         pacer = Pacer()
         await write(pacer, first_s)
@@ -68,7 +68,7 @@ def test_a_lone_writer_does_not_wait_once_the_congestion_is_over():
     assert {waited for _, waited in run_in_virtual_time(run())} == {0}
 
 
-def test_a_cancelled_writer_leaves_the_others_their_start():
+def test_cancelled_writer_does_not_block_other_waiting_writers():
     async def run():
         pacer, _ = await congested()
         first, second = (asyncio.create_task(write(pacer, FAST_S)) for _ in range(2))

@@ -27,12 +27,12 @@ def delete(name: str, expected: bytes | None = A) -> RefChange:
     return RefChange(name.encode(), None, expected)
 
 
-def test_a_fine_change_is_not_refused() -> None:
+def test_valid_create_and_update_are_accepted() -> None:
     assert refused([create("refs/heads/main")], {}) == {}
     assert refused([RefChange(b"refs/heads/main", B, A)], {b"refs/heads/main": A}) == {}
 
 
-def test_a_stale_old_value_is_told_with_both_values() -> None:
+def test_stale_old_value_is_reported_with_expected_and_actual_ids() -> None:
     lost = "cannot lock ref 'refs/heads/main': stale info"
     reasons = refused([RefChange(b"refs/heads/main", B, A)], {b"refs/heads/main": B})
     assert reasons == {0: f"{lost}: expected {A.hex()}, is {B.hex()}"}
@@ -48,7 +48,7 @@ def test_deleting_the_current_branch_is_refused_as_git_does() -> None:
     assert reasons == {0: "deletion of the current branch prohibited"}
 
 
-def test_deleting_what_is_not_there_is_fine() -> None:
+def test_deleting_a_missing_ref_is_accepted() -> None:
     assert refused([delete("refs/heads/gone", None)], {}, b"refs/heads/gone") == {}
 
 
@@ -79,7 +79,9 @@ def test_a_new_name_of_very_many_levels_is_refused_and_an_old_one_can_be_deleted
 @pytest.mark.parametrize(
     ("old", "new"), [("a", "a/b"), ("a/b", "a"), ("a/b/c", "a"), ("a", "a/b/c")]
 )
-def test_a_and_a_slash_b_conflict_in_both_directions(old: str, new: str) -> None:
+def test_ref_and_a_ref_nested_under_its_name_conflict_in_both_directions(
+    old: str, new: str
+) -> None:
     reasons = refused([create(f"refs/heads/{new}")], {f"refs/heads/{old}".encode(): A})
     assert reasons == {0: f"'refs/heads/{old}' exists; cannot create 'refs/heads/{new}'"}
     both = refused([create(f"refs/heads/{old}"), create(f"refs/heads/{new}")], {})

@@ -45,13 +45,15 @@ def test_a_refused_pack_refuses_only_the_refs_without_a_status():
     ("status", "before", "after"),
     [(NG, "ok", "no leader"), (OK, "ok", "ok"), (NG, "too large", "too large")],
 )
-def test_an_outage_is_the_unpack_error_if_it_refused_a_ref_and_is_the_first(status, before, after):
+def test_outage_becomes_the_unpack_error_only_if_it_is_the_first_to_refuse_a_ref(
+    status, before, after
+):
     outcome = outcome_of(status, unpack=before)
     outcome.note_outage("no leader")
     assert outcome.unpack == after
 
 
-def test_a_quiet_client_gets_the_explanation_before_the_report():
+def test_quiet_client_still_gets_the_refusal_explanation_before_report_status():
     changes = [RefChange(b"refs/heads/main", b"\x01" * 20, None)]
     capabilities = PushCapabilities(report_status=True, side_band_64k=True, quiet=True)
 

@@ -122,7 +122,7 @@ async def test_a_reader_cannot_change_head(node, app):
         await check_head(node, app, node.user("read", app), branch=TOPIC, any_old=True)
 
 
-async def test_head_leaves_a_protected_branch_only_for_a_user_who_may_change_it(node, app):
+async def test_moving_head_off_a_protected_branch_needs_the_right_to_change_that_branch(node, app):
     for fields, target, reason in [
         ({"no_force": True, "pushers": ["@anyone"]}, DETACHED, "detaching .* on 'team/';"),
         (ONLY_BOSS, {"branch": TOPIC}, "update by this user .* only boss can push"),
@@ -142,7 +142,7 @@ async def test_head_leaves_a_protected_branch_only_for_a_user_who_may_change_it(
 
 
 @pytest.mark.parametrize("check", [check_head, ask_about_head])
-async def test_a_change_of_head_expects_the_value_that_was_checked(node, app, receiver, check):
+async def test_checked_head_change_is_pinned_to_the_old_head_value(node, app, receiver, check):
     assert (await check(node, app, branch=TOPIC, any_old=True)).any_old
 
     node.rule("team/", "release", **ONLY_BOSS)
@@ -166,7 +166,9 @@ async def test_a_callback_refuses_a_change_of_head(node, app, receiver):
 
 
 @pytest.mark.parametrize("change", ["path", "callback"])
-async def test_head_stays_if_its_path_or_callbacks_change_meanwhile(node, app, receiver, change):
+async def test_head_change_fails_if_the_path_or_callbacks_change_concurrently(
+    node, app, receiver, change
+):
     add_callback(node, "team/")
     receiver.meanwhile = {
         "path": lambda: node.rename(app, "new/app"),
@@ -180,7 +182,7 @@ async def test_head_stays_if_its_path_or_callbacks_change_meanwhile(node, app, r
 # ---- leaving a path
 
 
-async def test_only_a_folders_admin_frees_a_path_whose_refs_it_protects(node, app):
+async def test_only_a_folder_admin_deletes_or_moves_a_repository_with_protected_refs(node, app):
     user = node.user("write", "team/")
     staged = node.create("team/.restoring-0123456789ab-0123456789ab")
     for place in (app, staged, "team/sub/"):
@@ -222,7 +224,7 @@ async def test_only_a_folders_admin_takes_a_repository_out_of_its_policy(node, a
             rules.check_undeletion(transfer)
 
 
-async def test_an_undeletion_cannot_avoid_a_callback_for_renames_or_publish(node, app):
+async def test_undelete_cannot_bypass_a_rename_callback_or_make_a_repository_public(node, app):
     user = node.user("admin", app)
     node.grant("@anyone", "read", "public/")
     restrictions = node.edge.policy.restrictions
@@ -240,7 +242,7 @@ async def test_an_undeletion_cannot_avoid_a_callback_for_renames_or_publish(node
 # ---- renames
 
 
-async def test_a_rename_without_both_rights_asks_no_callback(node, app, receiver):
+async def test_rename_without_rights_on_source_and_target_calls_no_callback(node, app, receiver):
     add_callback(node, "new/", renames=True)
     admin_of_source, writer = node.user("admin", app), node.user("write", "/")
 
@@ -250,7 +252,9 @@ async def test_a_rename_without_both_rights_asks_no_callback(node, app, receiver
     assert receiver.asked == []
 
 
-async def test_a_rename_asks_the_callbacks_for_renames_and_the_new_ones(node, app, receiver):
+async def test_rename_calls_rename_callbacks_and_the_push_callbacks_of_its_target(
+    node, app, receiver
+):
     add_callback(node, "/")
     add_callback(node, "team/", renames=True)
     add_callback(node, "new/")
@@ -273,7 +277,7 @@ async def test_a_rename_stops_if_its_callbacks_change_meanwhile(node, app, recei
         await rename(node, app)
 
 
-async def test_a_folders_move_skips_the_copies_of_its_own_policy(node, app, receiver):
+async def test_folder_move_skips_the_rules_and_callbacks_that_move_with_it(node, app, receiver):
     async def depends_on_refs(**more):
         with request(node) as (rules, origin):
             view = await view_of(node, app)
@@ -290,7 +294,7 @@ async def test_a_folders_move_skips_the_copies_of_its_own_policy(node, app, rece
     assert receiver.asked == [("new/", "rename"), ("new/", "push")]
 
 
-async def test_a_rename_skips_a_rule_only_for_an_admin_of_a_folder_with_an_equal_one(node, app):
+async def test_rename_skips_a_target_rule_only_for_a_folder_admin_with_an_equal_rule(node, app):
     async def passes(by, check=rename):
         with contextlib.suppress(RefsRefused):
             return await check(node, app, "team/new/app", by) is not None
@@ -322,7 +326,7 @@ async def test_a_rename_skips_a_rule_only_for_an_admin_of_a_folder_with_an_equal
     assert not await passes(source)
 
 
-async def test_an_equal_rule_of_a_folder_that_the_user_cannot_change_does_not_count(node, app):
+async def test_equal_rule_in_a_folder_the_user_cannot_administer_gives_no_exemption(node, app):
     user = node.user("admin", app)
     node.grant(user.user, "admin", "team/new/")
     for folder in ("team/", "team/new/"):
@@ -349,7 +353,7 @@ async def test_a_rule_that_is_removed_during_the_comparison_still_applies(node, 
 
 
 @pytest.mark.parametrize("check", [rename, fork])
-async def test_arriving_refs_pass_the_new_rules_but_not_those_that_they_had(node, app, check):
+async def test_moved_or_forked_refs_are_checked_only_against_newly_applying_rules(node, app, check):
     node.rule("/", "main", max_file_bytes=1)
     await check(node, app, by=limited_to(RefLimit("other"), is_minted=False))
     with pytest.raises(RefsRefused):
@@ -382,7 +386,7 @@ async def test_a_partial_fork_checks_and_shows_only_the_chosen_refs(node, app, r
         await fork(node, app, only=["topic"])
 
 
-async def test_a_detached_head_arrives_only_with_all_refs(node, app, receiver):
+async def test_detached_head_is_copied_and_checked_only_in_a_full_fork(node, app, receiver):
     set_head(node, app, **DETACHED)
     add_callback(node, "new/")
     await fork(node, app, only=["topic"])
@@ -401,7 +405,7 @@ async def test_a_detached_head_arrives_only_with_all_refs(node, app, receiver):
     await fork(node, app, by=branches)
 
 
-async def test_a_source_that_changes_meanwhile_is_checked_again(node, app, receiver):
+async def test_fork_is_rechecked_if_its_source_changes_concurrently(node, app, receiver):
     add_callback(node, "new/")
     receiver.meanwhile = lambda: set_head(node, app, branch=TOPIC)
 
@@ -436,7 +440,9 @@ async def test_a_fork_stops_if_a_rule_is_added_before_its_proposal(node, app):
         check(ForkRepository())
 
 
-async def test_a_refused_fork_to_a_taken_path_passes_only_with_that_repositorys_id(node, app):
+async def test_fork_that_violates_a_rule_passes_only_as_a_retry_with_the_same_repository_id(
+    node, app
+):
     taken = node.create("new/app")
     node.rule("new/", "main", **ONLY_BOSS)
     with request(node) as (rules, origin):
@@ -447,9 +453,7 @@ async def test_a_refused_fork_to_a_taken_path_passes_only_with_that_repositorys_
         check(ForkRepository(repository_id="another"))
 
 
-async def test_the_retry_of_a_fork_skips_the_checks_only_while_it_has_that_path(
-    node, app, receiver
-):
+async def test_retried_fork_skips_the_checks_only_for_its_reserved_path(node, app, receiver):
     add_callback(node, "new/")
     made = node.reserve("new/app")
     node.create("new/taken")

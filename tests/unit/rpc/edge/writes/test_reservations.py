@@ -20,7 +20,7 @@ def check(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_one_order_explains_what_all_were_told(seed: int) -> None:
+def test_concurrent_path_operations_are_linearizable(seed: int) -> None:
     check(seed)
 
 
@@ -33,18 +33,18 @@ def test_one_order_explains_what_all_were_told(seed: int) -> None:
         pytest.param(11137, id="rename moved the path of an undeletion under way"),
     ],
 )
-def test_what_was_wrong_once(seed: int) -> None:
+def test_seeds_that_once_failed_are_linearizable(seed: int) -> None:
     check(seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 5000, 1000))
-def test_thousands_of_other_histories(first: int) -> None:
+def test_thousands_of_random_histories_are_linearizable(first: int) -> None:
     for seed in range(first, first + 1000):
         check(seed)
 
 
-def test_a_rename_that_others_always_overtake_ends_and_may_be_repeated() -> None:
+def test_rename_that_always_loses_the_race_times_out_as_retryable() -> None:
     """The new path is taken at each proposal, and free again at each read."""
     core = Mock(propose=AsyncMock(side_effect=AlreadyExists("taken")))
     holder, applied = AsyncMock(return_value=None), AsyncMock(return_value={1: 0})

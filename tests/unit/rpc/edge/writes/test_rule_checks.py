@@ -94,7 +94,7 @@ def test_an_atomic_refusal_names_the_first_ref_and_counts_the_others():
         ("no_force", change(MAIN, FIRST, SECOND), None),
     ],
 )
-async def test_a_rule_refuses_only_a_real_deletion_or_move_of_a_tag(checker, flag, one, what):
+async def test_rules_refuse_only_actual_ref_deletions_and_tag_moves(checker, flag, one, what):
     refused = checker.begin([rule("*", **{flag: True})], [one]).without_objects()
     assert refused == ({one.name: f"{what} prohibited by *"} if what else {})
 
@@ -135,7 +135,7 @@ async def test_a_refusal_names_the_pushers_of_only_the_rules_for_its_ref(checker
         (change(TOPIC, None, None), False),
     ],
 )
-def test_names_are_checked_for_possible_creations_and_for_replacements(one, expected):
+def test_name_check_runs_for_possible_creations_and_replace_refs(one, expected):
     assert needs_name_check(one) == expected
 
 
@@ -169,7 +169,7 @@ NO_FORCE = rule("main", no_force=True)
         ([token_limit("refs/replace/*")], True, True),
     ],
 )
-async def test_only_who_may_rewrite_all_protected_history_may_replace_objects(
+async def test_replace_refs_need_the_right_to_rewrite_all_protected_history(
     checker, rules, is_allowed, is_allowed_at_first
 ):
     changes = REPLACEMENT, change(b"refs/heads/free", None, FIRST)
@@ -178,7 +178,7 @@ async def test_only_who_may_rewrite_all_protected_history_may_replace_objects(
         assert (REPLACEMENT.name not in refused) == expected
 
 
-async def test_a_refused_replacement_names_pushers_only_if_they_could_make_it(checker):
+async def test_refused_replace_ref_names_only_pushers_who_could_push_it(checker):
     def reason(*rules):
         refused = by_names(checker, rules, REPLACEMENT)
         return refused[REPLACEMENT.name].removeprefix("replacing objects prohibited by ")
@@ -194,7 +194,7 @@ async def test_a_ref_keeps_the_first_reason_for_its_refusal(checker):
     assert refused[REPLACEMENT.name].startswith("update by this user")
 
 
-async def test_a_refusal_does_not_betray_a_hidden_ref(checker):
+async def test_refusal_does_not_reveal_a_hidden_ref(checker):
     hiding = dataclasses.replace(checker, git=GitSection(hidden_refs=("refs/pull",)))
     rules, existing = [rule("*", no_delete=True)], [b"refs/pull/1"]
     branch = change(b"refs/heads/pull/1", None, FIRST)
@@ -203,7 +203,7 @@ async def test_a_refusal_does_not_betray_a_hidden_ref(checker):
     assert not by_names(hiding, rules, branch, existing=existing)
 
 
-async def test_only_a_ref_that_is_created_can_become_a_rival(checker):
+async def test_only_ref_creations_are_checked_for_ambiguous_names(checker):
     rules, rival = [rule("heads/main", no_delete=True)], b"refs/tags/main"
     assert by_names(checker, rules, change(rival, None, FIRST))
 
@@ -211,7 +211,7 @@ async def test_only_a_ref_that_is_created_can_become_a_rival(checker):
     assert not by_names(checker, rules, RefChange(rival, SECOND.oid, None, True), existing=[rival])
 
 
-async def test_a_refused_ref_takes_no_name_from_another(checker):
+async def test_refused_ref_does_not_make_another_new_ref_ambiguous(checker):
     changes = change(b"refs/heads/v1", None, FIRST), change(TAG, None, FIRST)
     assert set(by_names(checker, [token_limit("tags/*")], *changes)) == {b"refs/heads/v1"}
 
@@ -240,7 +240,7 @@ async def test_no_force_allows_only_a_fast_forward(walked):
     assert set(await walked([NO_FORCE], rewrite, brings=UNRELATED)) == {MAIN}
 
 
-async def test_no_worker_starts_for_a_ref_that_gains_nothing_or_is_refused(node, checker, app):
+async def test_no_worker_starts_for_unchanged_deleted_or_refused_refs(node, checker, app):
     strict = rule("*", no_force=True, max_file_bytes=1, require_signatures=True, **FILES)
     changes = change(MAIN, FIRST, FIRST), change(TOPIC, FIRST, None), change(TAG, FIRST, SECOND)
     checks = checker.begin([strict], changes)
@@ -250,7 +250,7 @@ async def test_no_worker_starts_for_a_ref_that_gains_nothing_or_is_refused(node,
     assert not node.worker_jobs
 
 
-async def test_files_are_searched_unless_the_largest_is_known_to_fit(node, walked):
+async def test_file_sizes_are_checked_unless_the_largest_is_known_to_fit_the_limit(node, walked):
     rules, forward = [rule("*", max_file_bytes=5)], change(MAIN, FIRST, SECOND)
     for largest in None, 6:
         assert await walked(rules, forward, brings=SECOND, largest_file_bytes=largest)
@@ -259,7 +259,7 @@ async def test_files_are_searched_unless_the_largest_is_known_to_fit(node, walke
     assert not node.worker_jobs
 
 
-async def test_only_the_refs_under_a_rule_have_accepted_history(app, walked):
+async def test_only_history_of_refs_under_a_rule_is_exempt_from_its_checks(app, walked):
     await app.push(TOPIC, SECOND)
     for pattern, new, expected in [
         ("v*", FIRST, {TAG}),  # the default branch is no exception
@@ -280,13 +280,13 @@ async def test_a_clean_push_is_compared_only_with_its_ref_and_the_default_branch
     assert [set(job.accepted) for job in node.worker_jobs] == [{FIRST.oid, SECOND.oid}]
 
 
-async def test_the_refs_of_an_arriving_repository_vouch_for_nothing(walked):
+async def test_existing_refs_of_a_moved_in_repository_are_checked_as_new(walked):
     rules, arrival = [rule("*", max_file_bytes=1)], change(MAIN, None, FIRST)
     assert not await walked(rules, arrival)
     assert await walked(rules, arrival, is_new=True)
 
 
-async def test_a_rule_for_files_forbids_only_the_deletion_of_the_default_branch(walked):
+async def test_protected_files_rule_forbids_deleting_only_the_default_branch(walked):
     rules = [rule("*", **FILES)]
     assert set(await walked(rules, change(MAIN, FIRST, None), change(TOPIC, FIRST, None))) == {MAIN}
     assert not await walked(rules, change(MAIN, None, None))
@@ -304,7 +304,7 @@ async def test_a_rule_for_files_forbids_only_the_deletion_of_the_default_branch(
     ],
     ids=["branch", "another branch is kept", "kept branch", "unprotected default branch", "tag"],
 )
-async def test_only_a_deletable_branch_may_go_back_to_the_protected_default_branchs_files(
+async def test_only_a_deletable_branch_may_revert_to_the_default_branchs_protected_files(
     app, walked, name, rules, is_allowed
 ):
     await app.push(name, SECOND)
@@ -321,7 +321,7 @@ async def test_a_restore_into_a_new_repository_needs_signatures(checker, app):
 # ---- questions of callbacks and mirrors
 
 
-async def test_a_moved_tag_and_a_rewritten_branch_are_forced(checker, app):
+async def test_moved_tag_and_rewritten_branch_count_as_forced_updates(checker, app):
     await app.push(TOPIC, SECOND)
     changes = [
         change(MAIN, FIRST, SECOND),
@@ -346,7 +346,7 @@ async def test_new_commits_share_history_only_if_they_reach_an_accepted_one(chec
         assert found == expected
 
 
-async def test_a_new_pack_may_be_in_the_repository_already(checker, app):
+async def test_history_checks_accept_a_pack_that_is_already_stored(checker, app):
     await app.push(TOPIC, SECOND)
     view = await app.view()
     as_files = [PackAddition(digest=digest) for digest in view.pack_digests]
@@ -366,7 +366,7 @@ async def test_a_repository_is_measured_only_under_a_size_limit(checker, app):
     assert 0 < await checker.own_bytes(None, limit, new) < await checker.own_bytes(view, limit, new)
 
 
-async def test_a_refusals_request_for_space_is_not_replaced_by_a_routine_one(checker, app):
+async def test_repack_request_from_a_refusal_is_not_replaced_by_a_routine_one(checker, app):
     view = await app.view()
 
     def after(cause):

@@ -95,7 +95,7 @@ def token(*actions):
 # ---- rights
 
 
-async def test_the_nodes_own_work_passes_no_rule(node, app):
+async def test_nodes_own_writes_bypass_ref_rules(node, app):
     node.rule(app, "main", no_delete=True)
     proposal = await proposed(node, app, DELETION, origin=Origin.of_node("node"))
 
@@ -104,7 +104,7 @@ async def test_the_nodes_own_work_passes_no_rule(node, app):
     assert await node.edge.checks.gate.still_holds(proposal, verdict)
 
 
-async def test_a_creation_needs_both_rights_and_a_later_write_only_its_own(node, app):
+async def test_first_push_needs_create_and_write_rights_and_later_writes_only_one(node, app):
     new, first = node.reserve("team/new"), creation(MAIN)
     writes, creates = token("read", "write"), token("read", "create")
 
@@ -116,7 +116,7 @@ async def test_a_creation_needs_both_rights_and_a_later_write_only_its_own(node,
             await check(node, new, first, by=identity, final_path=final_path)
 
 
-async def test_a_write_needs_the_right_to_the_source_of_its_objects(node, app):
+async def test_write_needs_read_access_to_the_repository_its_objects_come_from(node, app):
     source = node.create("other/source")
     user = node.user("write", app)
     node.grant(user.user, "read", source)
@@ -129,7 +129,7 @@ async def test_a_write_needs_the_right_to_the_source_of_its_objects(node, app):
         await node.edge.checks.gate.check(proposal)
 
 
-async def test_a_guest_is_asked_about_again(node, app):
+async def test_guest_is_revalidated_before_a_write(node, app):
     revalidator = mock.Mock(renewed=mock.AsyncMock(side_effect=Unauthenticated("no longer")))
     guest = revalidator.now.return_value = Identity("team/:guest", revalidator=revalidator)
 
@@ -146,7 +146,7 @@ async def test_a_lagging_node_catches_up_before_it_accepts_a_write(node, app):
         await check(node, app, DELETION, by=user)
 
 
-async def test_a_cut_off_node_accepts_no_write_by_the_rights_that_it_last_knew(node, app):
+async def test_partitioned_node_accepts_no_write_based_on_stale_permissions(node, app):
     user = node.user("write", app)
     node.core.has_leader = False
 
@@ -162,7 +162,7 @@ async def test_a_read_index_is_needed_only_for_access_settings_that_may_be_outda
     assert node.core.read_indexes == 0
 
 
-async def test_a_verdict_holds_until_its_terms_change(node, app):
+async def test_verdict_is_invalidated_by_a_new_rule(node, app):
     gate, proposal = node.edge.checks.gate, await proposed(node, app, DELETION)
     verdict = await gate.check(proposal)
     assert await gate.still_holds(proposal, verdict)
@@ -191,7 +191,7 @@ async def test_an_import_is_checked_at_its_temporary_path_by_its_final_rules(nod
 
 @pytest.mark.parametrize("is_replaced", [False, True])
 @pytest.mark.parametrize("is_begun", [False, True])
-async def test_a_write_to_a_deleted_repository_is_checked_against_no_other(
+async def test_write_to_a_deleted_repository_is_not_found_even_if_its_path_is_reused(
     node, is_begun, is_replaced
 ):
     node.rule("team/", "main", no_delete=True)
@@ -207,7 +207,7 @@ async def test_a_write_to_a_deleted_repository_is_checked_against_no_other(
         await node.edge.checks.gate.check(proposal)
 
 
-async def test_only_refs_under_a_rule_are_pinned_and_a_stale_one_stays_stale(node, app):
+async def test_forced_update_under_a_rule_is_pinned_to_the_checked_old_value(node, app):
     node.rule(app, "main", no_delete=True)
     forced = [RefChange(name, SECOND.oid, None, any_old=True) for name in (MAIN, TOPIC)]
     assert (await check(node, app, *forced)).changes == [FORWARD, forced[1]]
@@ -217,7 +217,7 @@ async def test_only_refs_under_a_rule_are_pinned_and_a_stale_one_stays_stale(nod
     assert not verdict.refused
 
 
-async def test_a_landing_is_checked_as_if_those_ahead_had_landed(node, app):
+async def test_queued_merge_is_checked_as_if_earlier_queued_merges_had_landed(node, app):
     node.rule(app, "main", no_force=True)
     ahead = (await proposed(node, app, brings=SECOND)).verified.packs
 
@@ -225,7 +225,7 @@ async def test_a_landing_is_checked_as_if_those_ahead_had_landed(node, app):
     assert await refused(node, app, creation(b"refs/tags/main"), ahead=()) == {b"refs/tags/main"}
 
 
-async def test_a_prune_since_the_verification_stops_only_the_checks_that_read_objects(node, app):
+async def test_concurrent_prune_forces_reverification_only_for_checks_that_read_objects(node, app):
     garbage = await proposed(node, app, creation(TOPIC, UNRELATED), brings=UNRELATED)
     store(node, garbage)
     store(node, await proposed(node, app, RefChange(TOPIC, None, UNRELATED.oid)))
@@ -281,7 +281,7 @@ async def test_a_rule_without_a_callback_starts_no_worker_that_it_does_not_need(
     assert not node.worker_jobs
 
 
-async def test_only_a_write_with_objects_to_walk_waits_for_a_turn(node, app):
+async def test_only_a_write_with_objects_to_walk_waits_for_a_walk_slot(node, app):
     node.rule(app, "main", no_force=True)
     walks, asked = Slots(1), asyncio.Event()
     holder, ask = walks.ask(""), walks.ask
@@ -328,7 +328,7 @@ async def test_a_push_finds_the_lfs_file_that_it_uploaded_to_another_node(node, 
     assert not (await node.edge.checks.gate.check(proposal)).refused
 
 
-async def test_a_deleted_repositorys_lfs_files_do_not_concern_the_next_at_its_path(node, app):
+async def test_lfs_files_of_a_deleted_repository_do_not_affect_a_new_one_at_its_path(node, app):
     add_lfs_file(node, app)
     node.delete(app, frees_path=False)
 
@@ -336,7 +336,7 @@ async def test_a_deleted_repositorys_lfs_files_do_not_concern_the_next_at_its_pa
 
 
 @pytest.mark.parametrize(("has_quota", "is_behind"), [(True, True), (True, False), (False, True)])
-async def test_the_advertisement_is_enough_unless_a_quota_counts_on_a_lagging_node(
+async def test_push_needs_a_second_read_index_only_for_a_quota_on_a_lagging_node(
     node, app, has_quota, is_behind
 ):
     if has_quota:
@@ -378,7 +378,7 @@ async def test_a_new_ref_may_not_shadow_a_protected_one(node, app):
         ([creation(MAIN), creation(OTHER), DELETION], [], False),
     ],
 )
-async def test_a_rule_for_files_allows_no_tag_named_like_the_coming_default_branch(
+async def test_protected_files_rule_refuses_a_tag_named_like_the_future_default_branch(
     node, stored, pushed_first, becomes_default
 ):
     app = node.create(APP)
@@ -409,7 +409,9 @@ ALL_NAMES = {MISNAMED.name, REPLACEMENT.name, CASE_TWIN.name}
         ("restore of a repository", set()),
     ],
 )
-async def test_a_copy_keeps_the_names_of_its_source(node, app, writer, expected):
+async def test_import_restore_and_mirror_may_keep_ref_names_that_a_push_may_not(
+    node, app, writer, expected
+):
     node.rule("team/", "main", no_force=True)
     fields = {}
     match writer:
@@ -439,7 +441,7 @@ async def test_a_copy_keeps_the_names_of_its_source(node, app, writer, expected)
         ("filled", "filled", {}, False),
     ],
 )
-async def test_only_the_push_that_brings_the_first_refs_may_replace_objects(
+async def test_replace_refs_are_allowed_only_in_the_first_push(
     node, when_verified, at_the_gate, part, is_first
 ):
     node.rule("team/", "main", no_force=True)
@@ -465,7 +467,7 @@ async def test_a_push_that_saw_refs_is_no_first_push_even_if_they_are_gone_now(n
     assert list((await node.edge.checks.gate.check(proposal)).refused) == [REPLACEMENT.name]
 
 
-async def test_a_first_push_only_warns_of_a_name_that_is_a_commits_id(node, app):
+async def test_first_push_only_warns_of_a_ref_named_like_a_commit_id(node, app):
     node.rule("team/", "main", no_force=True)
     store(node, await proposed(node, app, DELETION))
     proposal = await proposed(node, app, MISNAMED, brings=SECOND)
@@ -500,7 +502,7 @@ async def test_a_full_quota_refuses_only_the_refs_that_would_store_a_pack(node, 
     assert await refused(node, app, change, DELETION, brings=pack) == {TOPIC}
 
 
-async def test_a_rules_refusal_neither_lifts_a_quota_nor_is_replaced_by_it(node, app):
+async def test_rule_and_quota_refusals_are_each_reported_for_their_own_ref(node, app):
     node.rule("team/", "*", max_total_bytes=1)
     node.rule(app, "topic", pushers=["nobody"])
     protected, free, pack = creation(TOPIC), creation(OTHER), pretended_pack(1)
@@ -523,13 +525,13 @@ async def test_a_quota_refuses_an_atomic_write_as_a_whole(node, app):
         await check(node, app, creation(TOPIC), DELETION, brings=pretended_pack(1), atomic=True)
 
 
-async def test_a_creation_without_a_pack_counts_as_a_repository(node, app):
+async def test_new_repository_without_a_pack_counts_toward_the_repository_quota(node, app):
     node.rule("team/", "*", max_repositories=1)
 
     assert await refused(node, node.reserve("team/new"), creation(MAIN)) == {MAIN}
 
 
-async def test_a_quota_promises_a_repack_only_where_one_can_help(node, app):
+async def test_quota_refusal_mentions_a_repack_only_where_it_can_help(node, app):
     async def promises(resource, **fields):
         verdict = await check(node, resource, creation(TOPIC), brings=pretended_pack(1), **fields)
         return verdict.refused[TOPIC].endswith(SPACE_ADVICE)
@@ -543,7 +545,7 @@ async def test_a_quota_promises_a_repack_only_where_one_can_help(node, app):
 
 
 @pytest.mark.parametrize("limit", ["max_repository_bytes", "max_total_bytes", "max_push_bytes"])
-async def test_piled_up_delta_bases_are_merged_before_they_fill_a_limit(node, limit):
+async def test_accumulated_thin_pack_bases_trigger_a_repack_before_a_size_limit(node, limit):
     node.rule("team/", "*", **{limit: 10**6})
     plain, thin = node.reserve("team/plain"), node.reserve("team/thin")
     for resource in (plain, thin):
@@ -571,7 +573,7 @@ async def test_a_callback_decides_on_the_refs_with_their_old_and_new_values(node
     assert await refused(node, app, DELETION, creation(TOPIC)) == {MAIN, TOPIC}
 
 
-async def test_a_callback_is_asked_only_about_what_can_still_succeed(node, app, callback):
+async def test_callback_is_not_asked_about_already_refused_refs(node, app, callback):
     node.rule(app, "main", no_delete=True)
 
     with mock.patch.object(node.edge.replica.previews, "new") as new_preview:

@@ -33,7 +33,7 @@ async def _in_line(turns: BranchQueues, count: int) -> list[Writer]:
     return writers
 
 
-async def test_turns_come_in_order_of_arrival_and_one_at_a_time() -> None:
+async def test_writers_to_a_branch_run_one_at_a_time_in_arrival_order() -> None:
     turns = BranchQueues(1000, 10)
     writers = await _in_line(turns, 5)
     for number, writer in enumerate(writers):
@@ -43,14 +43,14 @@ async def test_turns_come_in_order_of_arrival_and_one_at_a_time() -> None:
     assert turns.is_free("main")
 
 
-async def test_another_branch_does_not_wait() -> None:
+async def test_writer_to_another_branch_does_not_wait() -> None:
     turns = BranchQueues(1000, 10)
     first, other = Writer(turns), Writer(turns, "topic")
     await asyncio.gather(first.began.wait(), other.began.wait())
     await asyncio.gather(first.finish(), other.finish())
 
 
-async def test_who_leaves_gives_up_the_place_and_the_turn() -> None:
+async def test_cancelled_writer_leaves_the_queue_and_releases_the_branch() -> None:
     turns = BranchQueues(1000, 10)
     first, second, third, fourth = await _in_line(turns, 4)
     await first.began.wait()
@@ -65,7 +65,7 @@ async def test_who_leaves_gives_up_the_place_and_the_turn() -> None:
     assert turns.is_free("main")
 
 
-async def test_a_slow_one_keeps_others_only_for_its_turn() -> None:
+async def test_slow_writer_blocks_others_only_until_its_time_slice_ends() -> None:
     turns = BranchQueues(0.01, 10)
     slow, other, last = await _in_line(turns, 3)
     await other.began.wait()
@@ -76,7 +76,7 @@ async def test_a_slow_one_keeps_others_only_for_its_turn() -> None:
     assert turns.is_free("main")
 
 
-async def test_one_too_many_is_refused_at_once_and_one_without_time_in_time() -> None:
+async def test_writer_is_refused_if_the_queue_is_full_or_its_timeout_expires() -> None:
     turns = BranchQueues(1000, 1)
     first = Writer(turns)
     await first.began.wait()

@@ -51,7 +51,7 @@ def paused(clock):
 
 
 @pytest.mark.parametrize("status", [200, 401, 404])
-def test_other_mirrors_await_the_answer_to_the_first(paused, status):
+def test_mirrors_wait_for_the_first_mirrors_probe_after_a_pause(paused, status):
     with contextlib.suppress(SourceFailed), paused.with_backoff(mirror("a")):
         sent = [is_sent(paused, name) for name in "bac"]  # a cache's run makes nested requests
         if status != 200:
@@ -61,7 +61,7 @@ def test_other_mirrors_await_the_answer_to_the_first(paused, status):
     assert is_sent(paused, "b") == (status != 401)
 
 
-def test_a_long_run_holds_the_others_up_for_one_pause_at_most(paused, clock):
+def test_long_mirror_run_delays_other_mirrors_by_at_most_one_pause(paused, clock):
     with paused.with_backoff(mirror("a")):
         clock.now += pauses._REFUSED_PAUSE_S
         assert is_sent(paused, "b")

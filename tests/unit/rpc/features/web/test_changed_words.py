@@ -88,11 +88,11 @@ def test_white_space_is_marked_unless_it_is_ignored():
         ("\u0915\u094d\u0937", "\u0915\u094d\u0924"),
     ],
 )
-def test_no_mark_divides_a_character(old, new):
+def test_highlight_never_splits_a_grapheme_cluster(old, new):
     assert marked(f"it is {old}", f"it is {new}") == f"it is [{old}]|it is [{new}]"
 
 
-def test_marks_stay_inside_colours_and_change_nothing_else():
+def test_highlights_nest_inside_syntax_spans_and_change_no_text():
     chance = random.Random(1)
 
     def line() -> str:

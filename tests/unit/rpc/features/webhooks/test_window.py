@@ -40,7 +40,7 @@ def is_odd(due):
     return due.event.path.startswith("team/odd")
 
 
-def test_every_outcome_keeps_the_window_within_its_bounds():
+def test_concurrency_window_stays_within_its_bounds_for_every_outcome():
     sizes, flags = (1, 1.5, 2, 3, 8, 64), (False, True)
     windows = itertools.starmap(Window, itertools.product([64], sizes, sizes, (0.1, 12)))
     outcomes = itertools.product(flags, flags, (0, 7, 15), (0, 1, 63), (0, 3, 1000))
@@ -56,7 +56,7 @@ def test_every_outcome_keeps_the_window_within_its_bounds():
             assert after.size <= window.size
 
 
-def test_a_trickle_does_not_open_the_window():
+def test_low_traffic_does_not_grow_the_concurrency_window():
     window = Window(64)
     assert window.after(Outcome(True, False, 0.1, 0, 0)).size == window.size
 
@@ -65,7 +65,7 @@ def test_a_trickle_does_not_open_the_window():
     ("work_s", "workers", "repositories"), [(1, 1, 80), (4, 1, 80), (10, 1, 80), (4, 4, 200)]
 )
 @in_virtual_time
-async def test_a_slow_receiver_gets_few_repeats(work_s, workers, repositories):
+async def test_slow_receiver_gets_few_duplicate_deliveries(work_s, workers, repositories):
     server = Server(work_s, workers)
     async with sending_to(server) as sender:
         took_s = await sender.delivered(sender.backlog(repositories, events=2))
@@ -137,7 +137,7 @@ async def test_a_parallel_receiver_regains_the_full_rate(outage, work_s, delay_s
 
 @pytest.mark.parametrize("allowed", [1, 4])
 @in_virtual_time
-async def test_a_receiver_that_refuses_its_excess_stays_busy_without_a_flood(allowed):
+async def test_rate_limiting_receiver_is_kept_busy_with_few_retries(allowed):
     server = Server(1)
     server.refuses = lambda _: server.load >= allowed
     async with sending_to(server) as sender:
@@ -187,7 +187,7 @@ async def test_tenants_take_turns_at_a_slow_receiver():
 
 
 @in_virtual_time
-async def test_a_skip_does_not_wait_for_a_slot():
+async def test_skipped_delivery_does_not_wait_for_a_slot():
     server = Server(0.05)
     server.hangs = is_odd
     async with sending_to(server) as sender:
@@ -206,7 +206,7 @@ async def test_a_skip_does_not_wait_for_a_slot():
 
 @pytest.mark.parametrize("build_s", [0.001, 3])
 @in_virtual_time
-async def test_no_request_begins_without_the_lease_and_none_is_repeated(build_s):
+async def test_no_delivery_starts_without_the_lease_and_none_is_duplicated(build_s):
     server = Server(4)
     async with sending_to(server) as sender:
         sender.build_s = build_s
