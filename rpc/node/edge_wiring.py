@@ -15,7 +15,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.credential_expiry import expiring_credentials_job
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.background import BackgroundJob
-from quorepo.rpc.edge.core_client.client import Core, CoreClient
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.fronts.api_calls import CallForwarder
 from quorepo.rpc.edge.fronts.edge_calls import EdgeCalls
 from quorepo.rpc.edge.fronts.handover import SSH, Endpoint
@@ -331,7 +331,7 @@ async def open_edge(
     """
     async with contextlib.AsyncExitStack() as stack:
         if isinstance(core, Path):
-            core = CoreClient(core, config.node.data_dir)
+            core = Core(core, config.node.data_dir)
             stack.push_async_callback(core.close)
         edge = wire_edge(wire_base(config, core, file_users, on_fatal, changes), front_count)
 

@@ -26,7 +26,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.edge.access.tls_context import SwitchingContext
     from quorepo.rpc.edge.access.users_file import load_users
-    from quorepo.rpc.edge.core_client.client import CoreClient
+    from quorepo.rpc.edge.core_client.client import Core
     from quorepo.rpc.edge.fronts.handover import join_edge
     from quorepo.rpc.edge.fronts.messages import Stop, UseCredentials
     from quorepo.rpc.edge.fronts.servers import FrontServers
@@ -47,7 +47,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     beat_on_loop(asyncio.get_running_loop())  # from here on, the edge keeps packs for this front
     config = load_config(arguments.config, text=joined.config_text)
     start_logging(arguments.name, config.node.name, config.log)
-    core = CoreClient(runtime_dir / "core.sock", config.node.data_dir)
+    core = Core(runtime_dir / "core.sock", config.node.data_dir)
     users = load_users(config.auth.tokens_file)
     base = wire_base(config, core, users, fail, Changes(arguments.changes_fd), CACHE_FRACTION)
     front = wire_front(base, joined, arguments.fronts)

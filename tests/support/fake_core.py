@@ -55,7 +55,7 @@ class _UnsyncedActions(DiskActions):
 
 
 class FakeCore:
-    """Implements `quorepo.rpc.edge.core_client.client.Core`; every command is applied at once, in
+    """Replaces `quorepo.rpc.edge.core_client.client.Core`; every command is applied at once, in
     order.
 
     `has_leader`: False makes everything but status certainly fail.

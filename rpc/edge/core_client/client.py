@@ -12,10 +12,11 @@ import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import grpc
 import grpc.aio
+from google.protobuf.message import Message
 
 from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, NEXT_STEP_KEY, NO_MAJORITY_STEP, CoreCalls
 from quorepo.cluster.state.generations import refuse_out_of_service
@@ -68,102 +69,7 @@ class Position:
     lag: core_pb2.GroupLag | None = None  # of a partial read that ended before `index`
 
 
-class Core(Protocol):
-    """The edge's interface to the core, the process that runs Raft.
-
-    `CoreClient` implements it over a socket, and tests use a fake.
-    """
-
-    async def propose(
-        self, group: int, command: log_pb2.Command, timeout_s: float
-    ) -> log_pb2.Result:
-        """Commits one command and returns apply's result; see `CoreClient.propose`."""
-
-    async def read_index(
-        self, groups: Sequence[int], timeout_s: float, partial: bool = False
-    ) -> Mapping[int, Position]:
-        """Waits until this node's state is linearizable; see `CoreClient.read_index`."""
-
-    async def replicate_pack(
-        self,
-        group: int,
-        repository_id: str,
-        pack: log_pb2.PackAddition,
-        timeout_s: float,
-        replacement: log_pb2.Command | None = None,
-    ) -> Sequence[str]:
-        """Copies a pack to a majority; see `CoreClient.replicate_pack`."""
-
-    async def replicate_upload(self, request: UploadRequest, timeout_s: float) -> None:
-        """Copies LFS files to a majority; see `CoreClient.replicate_upload`."""
-
-    async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
-        """Starts or joins the download of a repository's packs or LFS files from cold storage, and
-        reports its progress; see core.proto.
-        """
-
-    async def renew_leases(
-        self, request: core_pb2.RenewLeasesRequest, timeout_s: float
-    ) -> core_pb2.RenewLeasesResponse:
-        """Renews the time-limited pins that keep this node from evicting the packs of repositories
-        in use; see core.proto.
-        """
-
-    async def evict(
-        self, request: core_pb2.CoreEvictRequest, timeout_s: float
-    ) -> core_pb2.CoreEvictResponse:
-        """Deletes this node's copies of a repository's files that are in cold storage; see
-        core.proto.
-        """
-
-    async def claim_tier(self, timeout_s: float) -> log_pb2.EnableTier:
-        """Claims an empty cold storage location for this cluster, by writing a tier id into it; see
-        core.proto.
-        """
-
-    async def store(self, request: core_pb2.CoreStoreRequest, timeout_s: float) -> log_pb2.Stored:
-        """Uploads the next batch of a repository's files to cold storage; see core.proto."""
-
-    async def status(
-        self,
-        timeout_s: float = 5.0,
-        *,
-        this_node_only: bool = False,
-        file_user: str = "",
-        backup_request: archiver_pb2.BackupWish | None = None,
-    ) -> core_pb2.CoreStatus:
-        """Returns the status of the core and of every group; see `CoreClient.status`."""
-
-    async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
-        """Reports the state of this edge's authentication, such as the users in its users file, to
-        the core, which includes it in the node's status.
-        """
-
-    async def create_join_token(
-        self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
-    ) -> core_pb2.CoreJoinTokenResponse:
-        """Returns a token with which one node may join; see `CoreClient.create_join_token`."""
-
-    async def identify_node(
-        self, node: str, peer_address: str, timeout_s: float
-    ) -> core_pb2.IdentifyNodeResponse:
-        """Asks which node listens at a peer address; see `CoreClient.identify_node`."""
-
-    async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
-        """Returns the status of the check of all packs on every node, and first starts one if
-        `start` is set; see `CoreClient.verify`.
-        """
-
-    async def transfer_leader(
-        self, group: int, to_node: str, timeout_s: float
-    ) -> core_pb2.CoreTransferResponse:
-        """Transfers a group's Raft leadership; see `CoreClient.transfer_leader`."""
-
-    async def metrics(self, timeout_s: float = 2.0) -> bytes:
-        """Returns the core process's metrics in Prometheus' text format."""
-
-
-class CoreClient:
+class Core:
     """Calls the core (Raft) process over a private unix socket, and survives its restarts."""
 
     def __init__(
@@ -171,8 +77,8 @@ class CoreClient:
         socket_path: Path | str,
         data_dir: Path | None = None,
     ) -> None:
-        """Connects lazily. Linux limits `socket_path` to 107 bytes. `proposals` limits shared
-        calls; None means the defaults. `data_dir` shows whether the core is away for a repair."""
+        """Connects lazily. Linux limits `socket_path` to 107 bytes. `data_dir` shows whether the
+        core is away for a repair."""
         self._data_dir = data_dir
         self._socket_path = str(socket_path)
         self._channel = grpc.aio.insecure_channel(
@@ -361,16 +267,12 @@ class CoreClient:
         """Starts or joins the download of a repository's packs or LFS files from cold storage, and
         reports its progress. Raises Unavailable without a core.
         """
+        if not request.HasField("readers"):
+            return await self._ask(self._stub.Load, request, timeout_s)
 
-        async def call(deadline: _Deadline) -> core_pb2.LoadResponse:
-            answer: core_pb2.LoadResponse
-            if request.HasField("readers"):  # a frequent report, which waits for nothing
-                answer = await self._calls.call(request, deadline.left_s())
-            else:
-                answer = await self._stub.Load(request, timeout=deadline.left_s())
-            return answer
-
-        return await self._until_answered(call, timeout_s)
+        # A frequent report, which waits for nothing.
+        response: core_pb2.LoadResponse = await self._ask_directly(request, timeout_s)
+        return response
 
     async def renew_leases(
         self, request: core_pb2.RenewLeasesRequest, timeout_s: float
@@ -378,9 +280,7 @@ class CoreClient:
         """Renews the time-limited pins that keep this node from evicting the packs of repositories
         in use, and reports the pins that were lost. Raises Unavailable without a core.
         """
-        return await self._until_answered(
-            lambda deadline: self._stub.RenewLeases(request, timeout=deadline.left_s()), timeout_s
-        )
+        return await self._ask(self._stub.RenewLeases, request, timeout_s)
 
     async def evict(
         self, request: core_pb2.CoreEvictRequest, timeout_s: float
@@ -388,26 +288,20 @@ class CoreClient:
         """Deletes this node's copies of a repository's files that are in cold storage. Raises
         Unavailable without a core.
         """
-        return await self._until_answered(
-            lambda deadline: self._stub.Evict(request, timeout=deadline.left_s()), timeout_s
-        )
+        return await self._ask(self._stub.Evict, request, timeout_s)
 
     async def claim_tier(self, timeout_s: float) -> log_pb2.EnableTier:
         """Claims an empty cold storage location for this cluster, by writing a tier id into it.
         Raises Rejected, Unavailable.
         """
         request = core_pb2.ClaimTierRequest()
-        return await self._until_answered(
-            lambda deadline: self._stub.ClaimTier(request, timeout=deadline.left_s()), timeout_s
-        )
+        return await self._ask(self._stub.ClaimTier, request, timeout_s)
 
     async def store(self, request: core_pb2.CoreStoreRequest, timeout_s: float) -> log_pb2.Stored:
         """Uploads the next batch of a repository's files to cold storage. Raises Rejected,
         Unavailable.
         """
-        return await self._until_answered(
-            lambda deadline: self._stub.Store(request, timeout=deadline.left_s()), timeout_s
-        )
+        return await self._ask(self._stub.Store, request, timeout_s)
 
     async def status(
         self,
@@ -426,27 +320,17 @@ class CoreClient:
         Raises:
             Unavailable: no core within `timeout_s`.
         """
-
-        async def call(deadline: _Deadline) -> core_pb2.CoreStatus:
-            answer: core_pb2.CoreStatus = await self._calls.call(
-                core_pb2.CoreStatusRequest(
-                    this_node_only=this_node_only, file_user=file_user, backup_wish=backup_request
-                ),
-                deadline.left_s(),
-            )
-            return answer
-
-        return await self._until_answered(call, timeout_s)
+        request = core_pb2.CoreStatusRequest(
+            this_node_only=this_node_only, file_user=file_user, backup_wish=backup_request
+        )
+        response: core_pb2.CoreStatus = await self._ask_directly(request, timeout_s)
+        return response
 
     async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
         """Reports the state of this edge's authentication, such as the users in its users file, to
         the core, which includes it in the node's status. Raises Unavailable.
         """
-
-        async def call(deadline: _Deadline) -> None:
-            await self._calls.call(request, deadline.left_s())
-
-        await self._until_answered(call, timeout_s)
+        await self._ask_directly(request, timeout_s)
 
     async def create_join_token(
         self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
@@ -457,21 +341,14 @@ class CoreClient:
             InvalidArgument, Rejected: not with this name or time, or not on this node.
             Unavailable: no core, or no leader, within `timeout_s`.
         """
-
-        async def call(deadline: _Deadline) -> core_pb2.CoreJoinTokenResponse:
-            request = core_pb2.CoreJoinTokenRequest(
-                node=node,
-                lifetime_ms=int(lifetime_s * 1000),
-                actor=actor,
-                request_id=_asked_as(),
-                keep_learner=keep_learner,
-            )
-            answer: core_pb2.CoreJoinTokenResponse = await self._stub.CreateJoinToken(
-                request, timeout=deadline.left_s()
-            )
-            return answer
-
-        return await self._until_answered(call, timeout_s)
+        request = core_pb2.CoreJoinTokenRequest(
+            node=node,
+            lifetime_ms=int(lifetime_s * 1000),
+            actor=actor,
+            request_id=_asked_as(),
+            keep_learner=keep_learner,
+        )
+        return await self._ask(self._stub.CreateJoinToken, request, timeout_s)
 
     async def metrics(self, timeout_s: float = 2.0) -> bytes:
         """Returns the core process's metrics in Prometheus' text format.
@@ -479,14 +356,9 @@ class CoreClient:
         Raises:
             Unavailable: no core within `timeout_s`.
         """
-
-        async def call(deadline: _Deadline) -> core_pb2.CoreMetrics:
-            answer: core_pb2.CoreMetrics = await self._stub.GetMetrics(
-                core_pb2.CoreMetricsRequest(), timeout=deadline.left_s()
-            )
-            return answer
-
-        response = await self._until_answered(call, timeout_s)
+        response: core_pb2.CoreMetrics = await self._ask(
+            self._stub.GetMetrics, core_pb2.CoreMetricsRequest(), timeout_s
+        )
         return response.text
 
     async def identify_node(
@@ -565,6 +437,20 @@ class CoreClient:
         except TimeoutError:
             return False
         return True
+
+    async def _ask[Response](
+        self, method: Callable[..., Awaitable[Response]], request: Message, timeout_s: float
+    ) -> Response:
+        """Calls a gRPC method with the same idempotent request until it is answered."""
+        return await self._until_answered(
+            lambda deadline: method(request, timeout=deadline.left_s()), timeout_s
+        )
+
+    async def _ask_directly(self, request: Message, timeout_s: float) -> Any:
+        """Does as `_ask`, through `CoreCalls`, where the request's type selects the method."""
+        return await self._until_answered(
+            lambda deadline: self._calls.call(request, deadline.left_s()), timeout_s
+        )
 
     async def _until_answered[Response](
         self,

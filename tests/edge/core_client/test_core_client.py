@@ -18,7 +18,7 @@ from quorepo.cluster.proposals import WriteOutcome
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.repair.record import set_in_service
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
-from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import (
     MembersTooOld,
     RepositoryDeleted,
@@ -126,7 +126,7 @@ async def test_the_periodic_reports_need_no_grpc(socket_path: Path) -> None:
     readers = core_pb2.LoadRequest(readers=core_pb2.PackReaders(applied_index=7))
     async with contextlib.AsyncExitStack() as stack:
         await serve_calls(core, socket_path, stack, 0)
-        client = CoreClient(socket_path)
+        client = Core(socket_path)
         stack.push_async_callback(client.close)
         await client.report_access(access, 30)
         await client.load(readers, 30)
@@ -138,7 +138,7 @@ async def test_the_periodic_reports_need_no_grpc(socket_path: Path) -> None:
 async def propose(socket_path: Path, *script: Any, timeout_s: float = 0.6) -> tuple[Any, Any]:
     core = ScriptedCore(*script)
     async with serving(core, socket_path):
-        client = CoreClient(socket_path)
+        client = Core(socket_path)
         try:
             return core, await client.propose(1, COMMAND, timeout_s)
         except QuorepoError as error:
@@ -184,7 +184,7 @@ async def test_a_core_that_does_not_answer_leaves_the_outcome_unknown(socket_pat
 
 
 async def test_stopped_core_raises_unavailable_not_unknown_outcome(socket_path: Path) -> None:
-    client = CoreClient(socket_path)
+    client = Core(socket_path)
     with pytest.raises(Unavailable, match="core is not running"):
         await client.propose(1, COMMAND, 0.3)
     with pytest.raises(Unavailable, match="core is not running"):
@@ -193,7 +193,7 @@ async def test_stopped_core_raises_unavailable_not_unknown_outcome(socket_path: 
 
 
 async def test_proposal_succeeds_if_the_core_starts_within_the_deadline(socket_path: Path) -> None:
-    client = CoreClient(socket_path)
+    client = Core(socket_path)
     pending = asyncio.create_task(client.propose(1, COMMAND, 10.0))
     await asyncio.sleep(0.2)
     assert not pending.done()
@@ -204,7 +204,7 @@ async def test_proposal_succeeds_if_the_core_starts_within_the_deadline(socket_p
 
 async def test_proposal_is_retried_if_the_core_restarts_midway(socket_path: Path) -> None:
     first, second = ScriptedCore("hang"), ScriptedCore(APPLIED)
-    client = CoreClient(socket_path)
+    client = Core(socket_path)
     async with serving(first, socket_path):
         pending = asyncio.create_task(client.propose(1, COMMAND, 10.0))
         while not first.proposals:
@@ -257,7 +257,7 @@ async def test_error_class_does_not_depend_on_the_cores_message_text(
 
 async def test_cores_refusal_keeps_its_message_and_next_step_hint(socket_path):
     async with serving(ScriptedCore(), socket_path):
-        client = CoreClient(socket_path)
+        client = Core(socket_path)
         with pytest.raises(InvalidArgument) as refused:
             await client.create_join_token("n4", 60, "admin", 30, keep_learner=False)
         await client.close()
@@ -269,7 +269,7 @@ async def test_read_index_replicate_pack_status_and_metrics_return_the_cores_res
     socket_path: Path,
 ) -> None:
     async with serving(ScriptedCore(APPLIED), socket_path):
-        client = CoreClient(socket_path)
+        client = Core(socket_path)
         assert (await client.read_index([0, 1], 1.0))[1].index == 7
         assert await client.replicate_pack(1, "r", log_pb2.PackAddition(), 1.0) == ("n1", "n2")
         assert (await client.status()).node == "n1"
@@ -292,7 +292,7 @@ async def propose_together(
 ) -> list[Any]:
     """All in the same moment, over a connection that stands."""
     async with serving(core, socket_path):
-        client = CoreClient(socket_path)
+        client = Core(socket_path)
         try:
             await client.read_index([1], 5.0)
             return await asyncio.gather(
@@ -378,7 +378,7 @@ async def test_no_read_waits_for_a_core_that_restarts_for_a_repair(tmp_path):
     layout = GroupLayout(tmp_path, 1)
     layout.create()
     set_in_service(layout, False)
-    client = CoreClient(tmp_path / "absent", data_dir=tmp_path)
+    client = Core(tmp_path / "absent", data_dir=tmp_path)
 
     with pytest.raises(Unavailable, match="state is damaged"):
         await client.read_index([0, 1], 5)

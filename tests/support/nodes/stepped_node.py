@@ -20,7 +20,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.rpc.cli.demo.demo_folder import prepare
 from quorepo.rpc.edge.background import JobRunner
-from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.node import archiver_main, core_main, edge_main
@@ -99,7 +99,7 @@ class SteppedNode:
 
     def _charge_apply_to_jobs(self):
         """A running job's log entry would otherwise count for whichever call runs then."""
-        propose, apply, proposers = CoreClient.propose, StateStore.apply_batch, {}
+        propose, apply, proposers = Core.propose, StateStore.apply_batch, {}
 
         def note_proposer(client, group, command, timeout_s):
             proposers[command.SerializeToString(deterministic=True)] = JOB.get()
@@ -109,7 +109,7 @@ class SteppedNode:
             job = max((proposers.get(bytes(entry.data), "") for entry in entries), default="")
             return _as_job(job, apply, store, entries, *more)
 
-        CoreClient.propose, StateStore.apply_batch = note_proposer, apply_for_job
+        Core.propose, StateStore.apply_batch = note_proposer, apply_for_job
 
     def _charge_caches_to_jobs(self):
         """After a write, the next call or a running job fills the caches again. Which of them

@@ -26,7 +26,7 @@ from support.nodes.replicas import (
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import PacksChanged
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Rejected, Unavailable
@@ -425,7 +425,7 @@ def test_wrong_replacement_is_refused_by_every_replica(cluster: Demo, work: Work
     repository_id = command.replace_packs.repository_id
 
     async def attack() -> None:
-        core = CoreClient(demo.core_socket(node))
+        core = Core(demo.core_socket(node))
         try:
             with pytest.raises(Rejected, match="lacks object"):
                 await core.replicate_pack(STORAGE, repository_id, addition, 20.0, command)
@@ -455,7 +455,7 @@ def test_stale_pack_replacement_is_refused_with_packs_changed(
     demo.cli("repo", "optimize", path)
 
     async def propose() -> None:
-        core = CoreClient(demo.core_socket(leader))
+        core = Core(demo.core_socket(leader))
         try:
             repository_id = command.replace_packs.repository_id
             await core.replicate_pack(STORAGE, repository_id, addition, 20.0, command)

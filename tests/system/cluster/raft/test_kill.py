@@ -18,7 +18,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.state.machine.shared_entries import results_in, share_entry
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 
 pytestmark = [pytest.mark.system, pytest.mark.any_cluster]
@@ -86,7 +86,7 @@ def _inline_pack(work: WorkTree, folder: Path) -> log_pb2.PackAddition:
 
 def _propose(demo: Demo, node: str, proposed: log_pb2.Command) -> log_pb2.Result:
     async def ask() -> log_pb2.Result:
-        core = CoreClient(demo.core_socket(node))
+        core = Core(demo.core_socket(node))
         try:
             return await core.propose(STORAGE, proposed, PATIENCE_S)
         finally:

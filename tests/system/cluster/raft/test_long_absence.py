@@ -14,7 +14,7 @@ from support.state.state_log import command, transaction
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.storage.disk.layout import GroupLayout
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
@@ -52,7 +52,7 @@ def small_push(number):
 
 async def push_to_core(socket_path, numbers):
     """Proposes what an edge would for each push, which saves the cost of git."""
-    core = CoreClient(socket_path)
+    core = Core(socket_path)
 
     async def push():
         for number in numbers:
