@@ -4,6 +4,7 @@ It changes nothing.
 
 The node decides. So a plan is refused here only if the node's refusal is certain. A restriction
 that depends on the objects, or on something that the caller may not see, is noted as not checked.
+The predicates on rules are the node's own, from `rule_fields.py`.
 """
 
 import collections
@@ -17,8 +18,23 @@ from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.output import text
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.repository_plan import Plan
-from quorepo.rpc.edge.access.ref_patterns import DEFAULT_BRANCH, compile_patterns, refs_of_rule
-from quorepo.rpc.edge.access.rule_fields import Trait, fields_with, has_trait, keeps_default_branch
+from quorepo.rpc.edge.access.ref_patterns import (
+    BRANCHES_AND_TAGS,
+    DEFAULT_BRANCH,
+    compile_patterns,
+    refs_of_rule,
+)
+from quorepo.rpc.edge.access.rule_fields import (
+    NON_FAST_FORWARD,
+    Trait,
+    admits_pusher,
+    fields_with,
+    has_trait,
+    keeps_default_branch,
+    prohibited_loss,
+    prohibits_detaching,
+    rule_name,
+)
 from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Role
 from quorepo.storage.errors import RENAMED_TO
 from quorepo.storage.limits import StorageLimits
@@ -28,7 +44,6 @@ from quorepo.types import Caller, RefChange, Rule
 ELSEWHERE = "give --as a path where this does not apply, or have an admin lift it and repeat"
 OVERRIDE = "as an admin of '/', repeat the command with --override-rules"
 _HEAD = b"HEAD"
-_MIRRORED_BY_DEFAULT = ("refs/heads/*", "refs/tags/*")
 _UNSEEN = (errors.PermissionDenied, errors.NotFound)
 
 
@@ -130,7 +145,7 @@ class Refusals:
             return
 
         for mirror in mirrors:
-            refs = compile_patterns(*mirror.refs or _MIRRORED_BY_DEFAULT, with_tags=True)
+            refs = compile_patterns(*mirror.refs or BRANCHES_AND_TAGS, with_tags=True)
             for change in plan.changes:
                 if refs.match(change.name):
                     raise Failure(
@@ -194,22 +209,20 @@ class Refusals:
         return plan.fetch_bytes + self.client.rules.usage(plan.path).total_bytes
 
     def _check_pushers(self, plan: Plan, rule: Rule, ref: bytes) -> None:
-        if rule.pushers and self._user and set(rule.pushers).isdisjoint(self._user):
+        if self._user and not admits_pusher(rule.pushers, self._user):
             who = f": only {', '.join(rule.pushers)} can push"
             raise _prohibited(plan, rule, ref, "update by this user", who)
 
     def _check_loss(self, plan: Plan, rule: Rule, change: RefChange) -> Iterator[str]:
         """Raises if the rule keeps what the change drops. Yields its field if that is unknown."""
-        if not change.new_oid and (rule.no_delete or rule.no_force):
-            raise _prohibited(plan, rule, change.name, "deletion")
+        if loss := prohibited_loss(rule, change.name, change.old_oid, change.new_oid):
+            raise _prohibited(plan, rule, change.name, loss)
         if not (rule.no_force and change.old_oid):
             return
-        if change.name.startswith(b"refs/tags/"):
-            raise _prohibited(plan, rule, change.name, "moving a tag")
 
         try:
             if not self.client.commits.is_ancestor(plan.path, change.old_oid, change.new_oid):
-                raise _prohibited(plan, rule, change.name, "non-fast-forward")
+                raise _prohibited(plan, rule, change.name, NON_FAST_FORWARD)
         except errors.NotFound, errors.InvalidArgument, errors.LimitExceeded:
             yield "no_force"  # a value is only in the backup, is no commit, or is too far away
 
@@ -222,8 +235,7 @@ class Refusals:
         leaves = plan.live.head if plan.live else former.row.head
         if _matches(plan, rule, _HEAD) or _matches(plan, rule, leaves):
             self._check_pushers(plan, rule, _HEAD)
-            checks_commits = has_trait(rule, Trait.CHECKS_ANCESTRY | Trait.CHECKS_COMMITS)
-            if former.detached_head and checks_commits:
+            if former.detached_head and prohibits_detaching(rule):
                 raise _prohibited(plan, rule, _HEAD, "detaching")
             if rule.protected_files:
                 plan.cautions.append(f"not checked: for HEAD, protected_files of {_name(rule)}")
@@ -279,7 +291,7 @@ def _matches(plan: Plan, rule: Rule, ref: bytes) -> bool:
 
 
 def _name(rule: Rule) -> str:
-    return f"rule {rule.ref_pattern!r} on {rule.path!r}"
+    return rule_name(rule.ref_pattern, rule.path)
 
 
 def _prohibited(plan: Plan, rule: Rule, ref: bytes, what: str, who: str = "") -> Failure:

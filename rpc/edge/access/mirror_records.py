@@ -9,14 +9,13 @@ import msgspec
 from quorepo.cluster.state.lookups.mirrors import any_sealed
 from quorepo.cluster.state.machine.lookups.access import policies_on
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
-from quorepo.rpc.edge.access.ref_patterns import compile_patterns
+from quorepo.rpc.edge.access.ref_patterns import BRANCHES_AND_TAGS, compile_patterns
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.names import last_argument
 
 PULL = "pull"  # the name of a repository's only pull mirror
 NOT_FOLLOWED = "it is outside the folder's --only, or has characters that cannot be mirrored"
-_ALL = ("refs/heads/*", "refs/tags/*")
 # Servers read `%2e`, `..;` and the like in their own ways, so only plain names go into a URL.
 _PLAIN_NAME = re.compile(r"\.*[\w~+-][\w.~+-]*", re.ASCII)
 _AZURE_SUFFIX = re.compile(r"(/_git/[^/]+)\.git$")
@@ -91,7 +90,9 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     @property
     def patterns(self) -> tuple[str, ...]:
         """The mirror's ref patterns; by default all branches and tags, or all refs for a cache."""
-        return self.refs or (("refs/*",) if self.folder and self.folder.on_demand else _ALL)
+        return self.refs or (
+            ("refs/*",) if self.folder and self.folder.on_demand else BRANCHES_AND_TAGS
+        )
 
     @property
     def forge_decides(self) -> bool:

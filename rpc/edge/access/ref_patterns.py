@@ -14,6 +14,7 @@ from quorepo.storage.git.protocol.refnames import check_ref_name
 # refuse it, and no older rule has it. A shell leaves it alone.
 DEFAULT_BRANCH = ":default"
 DEFAULT_BRANCH_LEVEL = 18  # of such a rule, `Transaction.judged_head` and `SetHead.judged_counter`
+BRANCHES_AND_TAGS = ("refs/heads/*", "refs/tags/*")  # what a mirror copies by default
 
 _PATTERN_BYTES_MAX = 255
 _PATTERNS_MAX = 100

@@ -24,7 +24,14 @@ from quorepo.rpc.edge.access.ref_patterns import (
     prefixes_of,
     refs_of_rule,
 )
-from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, fields_with, has_trait
+from quorepo.rpc.edge.access.rule_fields import (
+    RESTRICTIONS,
+    Trait,
+    admits_pusher,
+    fields_with,
+    has_trait,
+    rule_name,
+)
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
 from quorepo.storage.operations.carried_edits import FileRule
@@ -350,11 +357,11 @@ def _stored(
         restrictions["protected_files"] = tuple(rule.protected_files)
         rules.append(
             RefRule(
-                f"rule {row.name!r} on {path!r}",
+                rule_name(row.name, path),
                 refs_of_rule(row.name, None),
                 row.scope,
                 row.name,
-                may_push=not rule.pushers or not set(rule.pushers).isdisjoint(names),
+                may_push=admits_pusher(rule.pushers, names),
                 may_edit=not rule.protected_files or bool({*rule.file_editors} & {*editor_names}),
                 shown_pushers=_shown_names(rule.pushers),
                 shown_editors=_shown_names(rule.file_editors),

@@ -23,6 +23,7 @@ from quorepo.cluster.state.machine.lookups.access import PolicyRow
 from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.cluster.state.machine.schema.recovery import uses_access
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.rule_fields import rule_name
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
@@ -400,7 +401,7 @@ class Quotas:
 def _quotas(rows: Iterable[PolicyRow]) -> list[Quota]:
     rules = ((row, rule_pb2.Rule.FromString(row.record)) for row in rows)
     return [
-        Quota(row.scope, f"rule {row.name!r} on {row.scope!r}", *limits)
+        Quota(row.scope, rule_name(row.name, row.scope), *limits)
         for row, rule in rules
         if any(limits := (rule.max_total_bytes, rule.max_repositories))
     ]

@@ -22,7 +22,12 @@ from quorepo.rpc.edge.access.ref_rules import (
     with_default_branch,
 )
 from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
-from quorepo.rpc.edge.access.rule_fields import Trait, keeps_default_branch, restricts_refs_equally
+from quorepo.rpc.edge.access.rule_fields import (
+    Trait,
+    keeps_default_branch,
+    prohibits_detaching,
+    restricts_refs_equally,
+)
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
@@ -78,9 +83,7 @@ class RepositoryRules:
             return rule.matches(_HEAD) or bool(rule.scope and rule.matches(command.expected_branch))
 
         for rule in rules:
-            # A detached HEAD is what clones check out, and no transaction has checked its commit.
-            checks_commits = rule.has(Trait.CHECKS_ANCESTRY | Trait.CHECKS_COMMITS)
-            may_point = not (command.detached_oid and checks_commits)
+            may_point = not (command.detached_oid and prohibits_detaching(rule))
             may_switch = rule.may_push and rule.may_edit  # another branch has other files
             if may_switch and may_point:
                 continue

@@ -24,6 +24,7 @@ from quorepo.rpc.edge.access.ref_rules import (
     who_can_edit,
     who_can_push,
 )
+from quorepo.rpc.edge.access.rule_fields import DELETION, NON_FAST_FORWARD, prohibited_loss
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
@@ -61,8 +62,6 @@ class _Fault(NamedTuple):
 # Takes a rule, its changes, and the arguments of `new_history.Find`.
 _Find = Callable[[RefRule, Sequence[RefChange], list[bytes], int], Awaitable[list[_Fault | None]]]
 
-_NON_FAST_FORWARD = "non-fast-forward"  # git's words, receive-pack.c update()
-_DELETION = "deletion"  # git says "deletion prohibited"
 _REPLACEMENTS = b"refs/replace/"
 _CALLERS_MAX = 10_000  # in one change; pushers can invent them, and the event loop looks them up
 
@@ -197,15 +196,13 @@ class RuleChecks:
             for change in changes:
                 if change.name in self.refused:
                     continue
-                old, new = change.expected, change.new
                 if not rule.may_push:
                     who = who_can_push(rule, (r for r in self._rules if r.matches(change.name)))
                     self._refuse(change, rule, "pushers", "update by this user", who)
-                elif new is None:
-                    if old is not None and (rule.no_delete or rule.no_force):
-                        self._refuse(change, rule, "delete", _DELETION)
-                elif rule.no_force and _moves(change) and change.name.startswith(b"refs/tags/"):
-                    self._refuse(change, rule, "force", "moving a tag")
+                elif loss := prohibited_loss(rule, change.name, change.expected, change.new):
+                    self._refuse(change, rule, "delete" if loss == DELETION else "force", loss)
+                elif change.new is None:
+                    continue  # a deletion adds no bytes
                 elif 0 < rule.max_push_bytes < push_bytes:
                     what = _over("push", push_bytes, rule.max_push_bytes)
                     self._refuse(change, rule, "push_bytes", what)
@@ -354,7 +351,7 @@ class RuleChecks:
             forced = await self._run(FindForced(self._packs, updates))
             for (change, rule), is_forced in zip(moved.items(), forced, strict=True):
                 if is_forced:
-                    self._refuse(change, rule, "force", _NON_FAST_FORWARD)
+                    self._refuse(change, rule, "force", NON_FAST_FORWARD)
 
     async def _check_files(
         self, rule: RefRule, changes: Sequence[RefChange], view: RepositoryView | None
@@ -365,7 +362,7 @@ class RuleChecks:
         for change in changes:
             # It could be created again at an older commit.
             if change.name == default_branch and change.expected and change.new is None:
-                self._refuse(change, rule, "files", _DELETION, advice)
+                self._refuse(change, rule, "files", DELETION, advice)
 
         # Anybody could choose the files of a default branch that the rule does not cover.
         is_covered = rule.matches(default_branch)
