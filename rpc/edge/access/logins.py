@@ -110,6 +110,7 @@ def no_credential() -> Unauthenticated:
     return Unauthenticated("no credential", next_step=_NEXT_STEP)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Logins:
     """Authenticates a caller by a token or an SSH key. Lives in the edge's event loop.
 
@@ -118,19 +119,13 @@ class Logins:
     Unauthenticated, but keeps it after Unavailable.
     """
 
-    def __init__(
-        self,
-        directory: Directory,
-        identify_guest: Callable[[Credential, str], Awaitable[Identity]],
-        refresh_keys: Callable[[str], Awaitable[None]],
-        previews: Previews,
-        users_file: UsersFile,
-    ) -> None:
-        self._directory = directory
-        self._identify_guest = identify_guest
-        self._refresh_keys = refresh_keys
-        self._previews = previews
-        self.users_file = users_file
+    directory: Directory
+    identify_guest: Callable[[Credential, str], Awaitable[Identity]]
+    refresh_keys: Callable[[str], Awaitable[None]]
+    previews: Previews
+    users_file: UsersFile
+
+    def __post_init__(self) -> None:
         self._has_seals = False
         self.used: set[bytes] = set()  # digests whose use today is not yet in the directory
         # `ForgeLogins.identify`. The wiring sets it, because it writes, and writes need logins.
@@ -147,7 +142,7 @@ class Logins:
         if not authorization:
             raise no_credential()
         proofs, is_ours = _presented(authorization)
-        if self._previews.readers and (reader := self._previews.readers.get(proofs[-1].value)):
+        if self.previews.readers and (reader := self.previews.readers.get(proofs[-1].value)):
             return reader.now()
         try:
             return await self._log_in(proofs, is_ours)
@@ -158,29 +153,29 @@ class Logins:
                 raise
             path = repository if isinstance(repository, str) else await repository()
             token, *login = _tokens(authorization)
-            if not path.strip("/") or forge_authenticates(self._directory, path_of(path)):
+            if not path.strip("/") or forge_authenticates(self.directory, path_of(path)):
                 raise
         credential = Credential(token, *login) if token else Credential(*login)
-        return await self._identify_guest(credential, path_of(path))
+        return await self.identify_guest(credential, path_of(path))
 
     def _stored_with_line_end(self, authorization: str, refused: Proof) -> Proof | None:
         """Returns another proof of a refused token, if its whole file's digest is registered."""
-        if not self._directory.is_in_use:
+        if not self.directory.is_in_use:
             return None
 
         # The header's other part must not count, for the reason that `_log_in` gives.
         tokens = (each for each in _tokens(authorization) if token_digest(each) == refused.value)
         proofs = (proof for token in tokens for proof in _with_line_ends(token))
-        return next((p for p in proofs if self._directory.rows(access.owner_of, p.value)), None)
+        return next((p for p in proofs if self.directory.rows(access.owner_of, p.value)), None)
 
     async def for_fetch(self, authorization: str | None, repository: str) -> Identity:
         """Authenticates a fetch over HTTP, which needs no credential for a public repository."""
-        if not authorization and self._directory.is_in_use:
+        if not authorization and self.directory.is_in_use:
             return ANONYMOUS
         try:
             return await self.by_header(authorization, repository)
         except NoLoginCallback:  # a guest must not be worse off for showing its token
-            directory, path = self._directory, path_of(repository)
+            directory, path = self.directory, path_of(repository)
             if not is_public(directory, served_resource(directory, path)):
                 raise
             return ANONYMOUS
@@ -191,7 +186,7 @@ class Logins:
 
         Raises as `for_fetch`, and also that forge's refusals.
         """
-        directory, path = self._directory, ""
+        directory, path = self.directory, ""
         if directory.is_in_use:
             with contextlib.suppress(InvalidArgument):  # the guard refuses it, or it has a moment
                 path = normalize_path(repository)
@@ -215,7 +210,7 @@ class Logins:
         try:
             yield
         except Unauthenticated:
-            directory = self._directory
+            directory = self.directory
             if not (header and any_forge_decides(directory)) or self._is_ours(*_tokens(header)):
                 raise
             try:
@@ -243,7 +238,7 @@ class Logins:
             password, name = name, ""
         for token in filter(None, (password.strip(), name := name.strip())):
             digest = token_digest(token)
-            if token.startswith(TOKEN_PREFIX) or digest in self._previews.readers:
+            if token.startswith(TOKEN_PREFIX) or digest in self.previews.readers:
                 return True
             with contextlib.suppress(Unauthenticated):  # it is no JWT
                 issuer = issuer_of(token.encode(errors="replace"))
@@ -251,7 +246,7 @@ class Logins:
                     return True
             is_name = token == name != password and len(name) <= _NAME_CHARACTERS_MAX
             for proof in (Proof("token", digest), *_with_line_ends(token)):
-                is_stored = not is_name and self._directory.rows(access.owner_of, proof.value)
+                is_stored = not is_name and self.directory.rows(access.owner_of, proof.value)
                 if is_stored or self.users_file.users.find(proof):
                     return True
         return False
@@ -261,7 +256,7 @@ class Logins:
         if identity is None or identity.role == "admin":
             return identity
         try:
-            self._has_seals = any_forge_decides(self._directory)
+            self._has_seals = any_forge_decides(self.directory)
         except DamagedState:
             self._has_seals = True  # so each repository is looked up
         except Unavailable:
@@ -278,7 +273,7 @@ class Logins:
         except Unauthenticated:
             if not self._may_be_guest(proof):
                 raise
-        return await self._identify_guest(Credential.of_key(key), "")
+        return await self.identify_guest(Credential.of_key(key), "")
 
     async def by_sealed(self, presented: Proof | Credential, path: str) -> Identity:
         """Authenticates a caller by the credential that was encrypted in its session cookie or LFS
@@ -286,16 +281,16 @@ class Logins:
         """
         if isinstance(presented, Proof):
             return await self._log_in((presented,), True)
-        if self._directory.is_due:
-            await self._directory.confirm()
-        return await self._identify_guest(presented, path)
+        if self.directory.is_due:
+            await self.directory.confirm()
+        return await self.identify_guest(presented, path)
 
     def _may_be_guest(self, proof: Proof) -> bool:
         """Returns whether callbacks may be asked about a credential.
 
         They get none that the directory knows: it may be expired, or belong to a disabled user.
         """
-        directory = self._directory
+        directory = self.directory
         if not (directory.is_in_use and authenticating(directory)):
             return False
         return not directory.rows(access.owner_of, proof.value)
@@ -338,7 +333,7 @@ class Logins:
         for proof in proofs:
             if (identity := self._in_file(proof)) is not None:
                 return identity
-        directory = self._directory
+        directory = self.directory
         if not (is_ours or directory.is_in_use):
             raise _unknown("token")
         if directory.is_due:
@@ -347,7 +342,7 @@ class Logins:
             try:
                 return self._replicated(proofs[-1])
             except UnknownKey:
-                await self._refresh_keys(issuer_of(proofs[-1].value))
+                await self.refresh_keys(issuer_of(proofs[-1].value))
                 return self._replicated(proofs[-1])
         except Unauthenticated as error:
             if directory.is_cut_off and is_ours:
@@ -365,7 +360,7 @@ class Logins:
 
         It may have expired up to `overtime_ms` ago. Raises Unauthenticated, Unavailable.
         """
-        directory = self._directory
+        directory = self.directory
         if directory.is_cut_off and directory.is_stale:
             raise Unavailable(
                 "this node has not reached a majority within auth.stale_max_s, and accepts "
@@ -415,7 +410,7 @@ class Logins:
     def _stored(self, proof: Proof, user: str = "") -> _Authenticated:
         """Looks up a credential in the directory. With `user`, a digest's prefix is enough."""
         token_id = proof.value[:ID_BYTES].hex() if proof.kind == "token" else ""
-        for row in self._directory.rows(access.usable_credentials, *proof):
+        for row in self.directory.rows(access.usable_credentials, *proof):
             if user in ("", row.user):
                 identity = Identity(
                     row.user, "none", row.user, (), row.expires_ms, True, proof, token_id=token_id
@@ -428,7 +423,7 @@ class Logins:
 
         If no user had it, it gets no id here, because it may be somebody's password elsewhere.
         """
-        rows = self._directory.rows
+        rows = self.directory.rows
         owners = rows(access.owner_of, digest) or rows(last_owner, digest[:ID_BYTES].hex())
         if not owners:
             return _unknown("token")
@@ -438,8 +433,8 @@ class Logins:
     def _issuer(self, iss: str) -> bytes:
         """Returns an issuer's record; empty if unknown, so outsiders can't tell which exist."""
         if "://" in iss:
-            return issuers_by_url(self._directory).get(iss, b"")
-        record = next(iter(self._directory.rows(access.issuer, iss)), b"")
+            return issuers_by_url(self.directory).get(iss, b"")
+        record = next(iter(self.directory.rows(access.issuer, iss)), b"")
         return b"" if access_pb2.Issuer.FromString(record).url else record
 
     def _issued(
@@ -483,7 +478,7 @@ class Logins:
         return _Authenticated(identity, int(begins_s * 1000) - _GRACE_MS)
 
     def _is_revoked(self, claims: IssuedClaims | JobClaims, issuer: str, sub: str) -> bool:
-        rows = self._directory.rows
+        rows = self.directory.rows
         ahead = rows(access.revocations_before_rewind, issuer, sub)
         ahead = [time_ms for time_ms in ahead if time_ms < claims.exp * 1000 + _GRACE_MS]
         revoked = rows(access.revocations, issuer, sub) + ahead
@@ -493,7 +488,7 @@ class Logins:
         self, issuer: access_pb2.Issuer, claims: IssuedClaims | JobClaims
     ) -> tuple[Limit, ...]:
         if isinstance(claims, JobClaims):
-            return (bound_limit(self._directory, issuer.name, dict(claims)),)
+            return (bound_limit(self.directory, issuer.name, dict(claims)),)
         if not (claims.repositories or claims.repository_ids):
             raise Unauthenticated("the token has no claim 'repositories' or 'repository_ids'")
         most = AccessClaims.model_validate(
@@ -502,18 +497,18 @@ class Logins:
         return most.limit(), claims.limit()
 
     def _minted_claims(self, token: bytes) -> MintedClaims:
-        return check_minted(token, tuple(self._directory.rows(access.signing_key)))
+        return check_minted(token, tuple(self.directory.rows(access.signing_key)))
 
     def _minted(self, proof: Proof, file_users: FileUsers) -> _Authenticated:
         claims = self._minted_claims(proof.value)
         issued_ms = 1000 * (claims.iat or claims.exp - _USUAL_LIFE_S)
-        if any(issued_ms > one.to_ms for one in self._directory.rewinds[claims.rewinds :]):
+        if any(issued_ms > one.to_ms for one in self.directory.rewinds[claims.rewinds :]):
             raise Unauthenticated(
                 "the token was minted while the cluster's time was ahead",
                 next_step="mint a new one",
             )
         own_ids = claims.reach[-1].repository_ids if claims.reach else ()
-        if any(is_undeleted_since(self._directory, key, issued_ms) for key in own_ids):
+        if any(is_undeleted_since(self.directory, key, issued_ms) for key in own_ids):
             raise Unauthenticated(
                 "the token's repository was deleted after the token was minted",
                 next_step="mint a new one",

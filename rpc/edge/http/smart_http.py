@@ -7,6 +7,7 @@ text of a failed POST. So a POST gets 200 and an error in git's protocol whereve
 """
 
 import contextlib
+import dataclasses
 import re
 import time
 import zlib
@@ -93,38 +94,25 @@ class Pages(Protocol):
         """Serves a web page. Returns None if the request names no page."""
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class SmartHttp:
     """The HTTP handlers of git's smart protocol: ref advertisements, fetches and pushes."""
 
-    def __init__(
-        self,
-        auditor: Auditor,
-        bundles: Bundles,
-        fetches: Fetches,
-        go_imports: GoImports,
-        guard: Guard,
-        logins: Logins,
-        pages: Pages | None,
-        pushes: Pushes | None,  # None in a front
-        refused_logins: RefusedLogins,
-        stale_reads: StaleReads,
-        metrics: EdgeMetrics,
-        limits: StorageLimits,
-        public_url: str,
-    ) -> None:
-        self._auditor = auditor
-        self._bundles = bundles
-        self._fetches = fetches
-        self._go_imports = go_imports
-        self._guard = guard
-        self._logins = logins
-        self._pages = pages
-        self._pushes = pushes
-        self._refused_logins = refused_logins
-        self._stale_reads = stale_reads
-        self._metrics = metrics
-        self._limits = limits
-        self._public_url = public_url
+    auditor: Auditor
+    bundles: Bundles
+    fetches: Fetches
+    go_imports: GoImports
+    guard: Guard
+    logins: Logins
+    pages: Pages | None
+    pushes: Pushes | None
+    refused_logins: RefusedLogins
+    stale_reads: StaleReads
+    metrics: EdgeMetrics
+    limits: StorageLimits
+    public_url: str
+
+    def __post_init__(self) -> None:
         # By the task that serves a connection.
         self._conversations: WeakKeyDictionary[object, Conversation] = WeakKeyDictionary()
 
@@ -134,7 +122,7 @@ class SmartHttp:
             web.get("/healthz", self.health),
             web.options("/healthz", self.health),
             *ready_routes(readiness),
-            *([] if self._pages is None else [web.get(self._pages.pattern, self.other)]),
+            *([] if self.pages is None else [web.get(self.pages.pattern, self.other)]),
             *self.read_routes(),
             web.post(f"/{PATH}/{RECEIVE_PACK}", self.push, expect_handler=self._expect),
             *others,
@@ -160,8 +148,8 @@ class SmartHttp:
         with advice.
         """
         if asks_for_go_import(request):
-            return await self._go_imports.page(request)
-        if self._pages is not None and (page := await self._pages.serve(request)) is not None:
+            return await self.go_imports.page(request)
+        if self.pages is not None and (page := await self.pages.serve(request)) is not None:
             return page
         last = request.path.rpartition("/")[2]
         if "/info/lfs/" in request.path:  # git-lfs takes a 403 for missing rights, and shows this
@@ -187,7 +175,7 @@ class SmartHttp:
             return _text(403, "the dumb HTTP protocol is not supported; use git 1.6.6 or newer")
         if service not in _SERVICES:
             return _text(403, f"service {service[:64]!r} is not supported")
-        reply = HttpReply(request, service, self._metrics.bytes_sent.labels(service).inc)
+        reply = HttpReply(request, service, self.metrics.bytes_sent.labels(service).inc)
         with _record(request, service, is_read=True):
             async with self._admitted(request, service, reply) as (path, _identity):
                 return await self._advertise(reply, service, path)
@@ -197,23 +185,23 @@ class SmartHttp:
         request, version, headers = reply.request, _version(reply.request), reply.headers
         headers["Content-Type"] = f"application/x-{service}-advertisement"
         if service == UPLOAD_PACK:
-            advertised = await self._fetches.advertise(path, version, preamble, may_be_old=True)
-            if (age_ms := self._stale_reads.age_ms) is not None:
+            advertised = await self.fetches.advertise(path, version, preamble, may_be_old=True)
+            if (age_ms := self.stale_reads.age_ms) is not None:
                 headers["Age"] = str(age_ms // 1000)  # since it was known to hold (RFC 9111, 5.1)
             if version == 2 and request.method == "GET":
-                await self._fetches.send_capabilities(path, advertised.body, reply)
+                await self.fetches.send_capabilities(path, advertised.body, reply)
                 return await reply.finish()
         else:
-            assert self._pushes is not None, "a front relays pushes"
+            assert self.pushes is not None, "a front relays pushes"
             client = push_client(request.headers.get("User-Agent", ""))
-            advertised = await self._pushes.advertise(path, version, preamble, client)
+            advertised = await self.pushes.advertise(path, version, preamble, client)
         if reply.has_only_keepalives:
             await reply.write(advertised.body)
             return await reply.finish()
         if len(advertised.body) > SINGLE_WRITE_BYTES_MAX:
             await write_answer(reply, [advertised.body])
             return await reply.finish()
-        self._metrics.bytes_sent.labels(service).inc(len(advertised.body))
+        self.metrics.bytes_sent.labels(service).inc(len(advertised.body))
         count_sent(len(advertised.body))
         return web.Response(body=advertised.body, headers=headers)
 
@@ -225,8 +213,8 @@ class SmartHttp:
         path = normalize_path(request.match_info["path"])
         name, response = request.match_info["name"], web.StreamResponse(headers=NO_CACHE)
         try:
-            with self._metrics.in_flight.labels("bundle").track_inprogress():
-                async with self._bundles.open(
+            with self.metrics.in_flight.labels("bundle").track_inprogress():
+                async with self.bundles.open(
                     path, name, request.query, request.remote or ""
                 ) as file:
                     response.content_type = "application/x-git-bundle"
@@ -251,7 +239,7 @@ class SmartHttp:
         return response
 
     async def _send_bundle(self, request: web.Request, file: BundleFile, part: range) -> None:
-        metric = self._metrics.bytes_sent.labels("bundle")
+        metric = self.metrics.bytes_sent.labels("bundle")
 
         def sent(size_bytes: int) -> None:
             metric.inc(size_bytes)
@@ -278,25 +266,25 @@ class SmartHttp:
     ) -> None:
         notice = f"{identity.warning}\n" if identity.warning else ""
         if (ctx := current_request()) and ctx.former_path:
-            url_of = partial(clone_url, reply.request, self._public_url)
+            url_of = partial(clone_url, reply.request, self.public_url)
             notice += rename_notice(ctx.former_path, path, url_of)
 
-        await self._fetches.upload_pack(
+        await self.fetches.upload_pack(
             path,
             _version(reply.request),
             incoming,
             reply,
             has_url=True,
             may_be_old=True,
-            warning=self._stale_reads.warning(),
+            warning=self.stale_reads.warning(),
             notice=notice,
         )
 
     async def _push(
         self, identity: Identity, path: str, incoming: Incoming, reply: HttpReply
     ) -> None:
-        assert self._pushes is not None, "a front relays pushes"
-        await self._pushes.receive_pack(identity, path, incoming, reply)
+        assert self.pushes is not None, "a front relays pushes"
+        await self.pushes.receive_pack(identity, path, incoming, reply)
 
     async def _serve(
         self,
@@ -304,7 +292,7 @@ class SmartHttp:
         service: str,
         serve: Callable[[Identity, str, Incoming, HttpReply], Awaitable[None]],
     ) -> web.StreamResponse:
-        reply = HttpReply(request, service, self._metrics.bytes_sent.labels(service).inc)
+        reply = HttpReply(request, service, self.metrics.bytes_sent.labels(service).inc)
         with _record(request, service) as change:
             async with self._admitted(request, service, reply) as (path, identity):
                 response = await self._answer(reply, service, partial(serve, identity, path))
@@ -325,8 +313,8 @@ class SmartHttp:
         if encoding not in ("identity", *COMPRESSIONS):
             return _text(415, f"unsupported content encoding {encoding[:64]!r}; use gzip or none")
         self._refuse_large(request, service)
-        metrics = self._metrics
-        idle_s = self._limits.request_idle_s
+        metrics = self.metrics
+        idle_s = self.limits.request_idle_s
         body = Body(request)
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.buffered)
@@ -350,20 +338,20 @@ class SmartHttp:
         arrived, client = time.perf_counter(), request.remote or ""
         try:
             if service == UPLOAD_PACK:
-                identity = await self._logins.for_git(header or "", asked, client)
+                identity = await self.logins.for_git(header or "", asked, client)
             else:
-                identity = await self._logins.for_push(header or "", asked)
+                identity = await self.logins.for_push(header or "", asked)
             if change is not None:
                 change.identity, change.path = identity, asked
-            with self._auditor.request_context(identity, service, "http", client, change) as ctx:
+            with self.auditor.request_context(identity, service, "http", client, change) as ctx:
                 ctx.phases.arrived(arrived, request.headers.get("traceparent"))
                 if _may_share_read_index(request, service):
                     ctx.conversation = self._conversations.setdefault(request.task, Conversation())
                 if service == UPLOAD_PACK:
-                    path = await self._guard.authorize_fetch(normalize_address(asked))
+                    path = await self.guard.authorize_fetch(normalize_address(asked))
                 else:
                     path = normalize_path(asked)
-                    await self._guard.authorize("write", path)
+                    await self.guard.authorize("write", path)
                 if identity.warning:
                     ctx.messages += (identity.warning,)
                 ctx.keep_alive = reply.keep_alive if reply else None
@@ -372,10 +360,10 @@ class SmartHttp:
                 finally:  # work that the request has started may outlive it
                     ctx.keep_alive = None
         except QuorepoError as error:
-            advise_new_url(error, partial(clone_url, request, self._public_url))
+            advise_new_url(error, partial(clone_url, request, self.public_url))
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
-                self._refused_logins.report_error("http", client, asked, error, bool(header))
+                self.refused_logins.report_error("http", client, asked, error, bool(header))
             if reply and reply.has_only_keepalives:
                 # Without the preamble, an old git takes the error for an empty repository.
                 await reply.refuse(error, _preamble(service) if request.method == "GET" else b"")
@@ -391,7 +379,7 @@ class SmartHttp:
 
         Raises: LimitExceeded.
         """
-        limits = self._limits
+        limits = self.limits
         length = request.content_length or 0
         if service == RECEIVE_PACK and length > limits.push_bytes_max + _COMMANDS_BYTES_MAX:
             raise LimitExceeded(

@@ -4,6 +4,7 @@ Live repositories keep their objects and refs. A cut runs on demand (`cluster cu
 regularly if storage.history_retention_s is set. Apply keeps what prunes and retries still need.
 """
 
+import dataclasses
 import logging
 import math
 from datetime import UTC, datetime
@@ -40,26 +41,20 @@ class HistoryWasCut(Rejected):
         )
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class HistoryCuts:
     """Proposes the log entries that delete the records of old changes from each group's history."""
 
-    def __init__(
-        self,
-        core: Core,
-        states: States,
-        origins: Origins,
-        clock: Clock,
-        node: NodeSection,
-        storage_config: StorageSection,
-    ) -> None:
-        self._core = core
-        self._states = states
-        self._origins = origins
-        self._clock = clock
-        self._node = node
-        self._storage_config = storage_config
-        is_on = bool(storage_config.history_retention_s)
-        self._interval_s = storage_config.sweep_interval_s if is_on else 0
+    core: Core
+    states: States
+    origins: Origins
+    clock: Clock
+    node: NodeSection
+    storage_config: StorageSection
+
+    def __post_init__(self) -> None:
+        is_on = bool(self.storage_config.history_retention_s)
+        self._interval_s = self.storage_config.sweep_interval_s if is_on else 0
 
     async def cut(self, origin: Origin, before_ms: int) -> tuple[int, int]:
         """Deletes the records of changes to refs, paths and access that are older than `before_ms`,
@@ -68,21 +63,21 @@ class HistoryCuts:
 
         Raises: Unavailable, OutcomeUnknown.
         """
-        settings, rows = self._storage_config, 0
+        settings, rows = self.storage_config, 0
         # The directory is last, because its history has the former paths of the transactions.
-        for group in reversed(self._states.groups):
+        for group in reversed(self.states.groups):
             more = True
             while more:
                 command = origin.another().command()
                 # A long cut can outlast the retry window, so each command gets the current time.
-                command.first_seen_ms = self._clock.now_ms()
+                command.first_seen_ms = self.clock.now_ms()
                 body = command.cut_history
                 body.before_ms = before_ms
                 body.kept_ms = int(min(settings.prune_grace_s * 1000, _DURATION_MS_MAX))
                 body.files_kept_ms = int(min(settings.retired_retention_s * 1000, _DURATION_MS_MAX))
                 try:
                     cut = check_result(
-                        await self._core.propose(group, command, PROPOSE_TIMEOUT_S)
+                        await self.core.propose(group, command, PROPOSE_TIMEOUT_S)
                     ).cut
                 except Unavailable as error:
                     if not rows:
@@ -95,7 +90,7 @@ class HistoryCuts:
 
     def jobs(self) -> list[BackgroundJob]:
         """Returns the job that deletes history older than `storage.history_retention_s`, if set."""
-        schedule = Schedule(self._node.data_dir, "history", self._interval_s)
+        schedule = Schedule(self.node.data_dir, "history", self._interval_s)
         job = BackgroundJob(
             "history", self._cut_old, schedule.poll_s, schedule=schedule,
             leader_of=GROUP_DIRECTORY, stops_first=True, hangs_after_s=math.inf,
@@ -104,15 +99,15 @@ class HistoryCuts:
 
     async def _cut_old(self) -> None:
         # Use log time, so that a jump of this node's clock does not shorten the retention.
-        now_ms = await self._states.in_thread(self._states.newest_log_time_ms)
+        now_ms = await self.states.in_thread(self.states.newest_log_time_ms)
         # Another member may keep everything.
-        if await is_deletion_paused(self._core) or not self._storage_config.history_retention_s:
+        if await is_deletion_paused(self.core) or not self.storage_config.history_retention_s:
             return
-        before_ms = now_ms - int(self._storage_config.history_retention_s * 1000)
-        waiting = await self._states.in_group(GROUP_DIRECTORY, waiting_since)
+        before_ms = now_ms - int(self.storage_config.history_retention_s * 1000)
+        waiting = await self.states.in_group(GROUP_DIRECTORY, waiting_since)
         if any(since_ms > now_ms + CLOCKS_AGREE_MS for since_ms in waiting):
             return  # log time was set back, so that event's age is unknown
         before_ms = min([before_ms, *waiting])  # keeps the events that webhooks need
-        rows, _ = await self.cut(self._origins.new(f"node:{self._node.name}"), before_ms)
+        rows, _ = await self.cut(self.origins.new(f"node:{self.node.name}"), before_ms)
         if rows:
             log.info("history cut", extra=fields(rows=rows))

@@ -96,31 +96,24 @@ def replacing(replaced: Collection[PackRow], result: IngestResult) -> log_pb2.Pa
     return addition
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class PackSwitch:
     """Builds a new pack and replaces old packs with it, for consolidations and prunes."""
 
-    def __init__(
-        self,
-        core: Core,
-        disk: DiskReserve,
-        reads: Reads,
-        clock: Clock,
-        metrics: EdgeMetrics,
-        limits: StorageLimits,
-        tier: TierSection,
-    ) -> None:
-        self._core = core
-        self._disk = disk
-        self._reads = reads
-        self._clock = clock
-        self._metrics = metrics
-        self._limits = limits
-        self._tier = tier
-        self.search_s_max = limits.worker_timeout_s / 12  # of a long merge's search for deltas
+    core: Core
+    disk: DiskReserve
+    reads: Reads
+    clock: Clock
+    metrics: EdgeMetrics
+    limits: StorageLimits
+    tier: TierSection
+
+    def __post_init__(self) -> None:
+        self.search_s_max = self.limits.worker_timeout_s / 12  # of a long merge's search for deltas
         self.lock = asyncio.Lock()  # one long run at a time on a node
         self.taken: set[bytes] = set()  # the packs of that run
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._long_worker, self._short_worker = ReusedWorker(limits), ReusedWorker(limits)
+        self._long_worker, self._short_worker = ReusedWorker(self.limits), ReusedWorker(self.limits)
         self.running: list[tuple[str, str]] = []  # kind and path of the runs that work or wait
 
     async def close(self) -> None:
@@ -162,18 +155,18 @@ class PackSwitch:
             if run.outcome is not None:
                 is_done = run.outcome.packs_removed or run.outcome.lfs_files_dropped
                 result = "done" if is_done else "nothing"
-            self._metrics.maintenance_runs.labels(kind, result).inc()
-            self._metrics.maintenance_seconds.labels(kind).inc(time.monotonic() - started)
+            self.metrics.maintenance_runs.labels(kind, result).inc()
+            self.metrics.maintenance_seconds.labels(kind).inc(time.monotonic() - started)
 
     async def is_here(self, repository_id: str) -> bool:
         """Returns whether all of the repository's packs are on this node's disk, and not only in
         cold storage. Asking does not delay an eviction.
         """
-        if not self._reads.loads.is_on:
+        if not self.reads.loads.is_on:
             return True
         reader, folder = (
-            self._reads.states.reader(GROUP_STORAGE),
-            self._reads.states.layout(GROUP_STORAGE).repositories,
+            self.reads.states.reader(GROUP_STORAGE),
+            self.reads.states.layout(GROUP_STORAGE).repositories,
         )
 
         def check() -> bool:
@@ -186,7 +179,7 @@ class PackSwitch:
         """Returns each pack's size and age, and whether forks share it, for planning a merge or
         prune.
         """
-        reader = self._reads.states.reader(GROUP_STORAGE)
+        reader = self.reads.states.reader(GROUP_STORAGE)
         shared = await asyncio.to_thread(reader.read, lambda db: shared_packs(db, repository_id))
         return [
             PackSize(
@@ -204,10 +197,10 @@ class PackSwitch:
         A new pack joins the tier's backlog, and pushes must keep half of the space below
         tier.backlog_bytes_max.
         """
-        tier = await asyncio.to_thread(self._reads.states.reader(GROUP_STORAGE).read, tier_of)
+        tier = await asyncio.to_thread(self.reads.states.reader(GROUP_STORAGE).read, tier_of)
         if tier is None:
             return sys.maxsize
-        return max(0, self._tier.backlog_limit(self._disk.total_bytes()) - tier.new_bytes) // 2
+        return max(0, self.tier.backlog_limit(self.disk.total_bytes()) - tier.new_bytes) // 2
 
     async def build[T](
         self,
@@ -224,14 +217,14 @@ class PackSwitch:
         Raises StorageFull, before anything is built, when a pack as large as those it replaces
         would not leave the reserve of this node's disk. Loads the packs if one is evicted.
         """
-        loads = self._reads.loads
-        await self._disk.await_space(replaced_bytes)
+        loads = self.reads.loads
+        await self.disk.await_space(replaced_bytes)
         worker = self._short_worker if is_short else self._long_worker
         # Packs that are here get no lease, because a lease counts as a use.
         async with (
             contextlib.nullcontext() if loads.is_on_disk(repository) else loads.held(repository)
         ):
-            return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
+            return await worker.run(job, repository, self.limits.worker_timeout_s, progress)
 
     def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
         """Returns an empty log command for replacing the packs `removed`, with a request id derived
@@ -243,7 +236,7 @@ class PackSwitch:
         packs = b"".join(removed).hex()
         command = origin.step(f"replace packs at {counter}: {packs}").command()
         # Building and checking may have taken longer than requests are remembered.
-        command.first_seen_ms = self._clock.now_ms()
+        command.first_seen_ms = self.clock.now_ms()
         return command
 
     async def verify_on_replicas(
@@ -262,18 +255,18 @@ class PackSwitch:
             Rejected: a replica finds it wrong.
         """
         checks = asyncio.create_task(
-            self._core.replicate_pack(
+            self.core.replicate_pack(
                 view.group,
                 view.repository_id,
                 pack,
-                2 * self._limits.worker_timeout_s,  # this node checks first, then the others
+                2 * self.limits.worker_timeout_s,  # this node checks first, then the others
                 replacement=command,
             )
         )
         try:
             while not (await asyncio.wait({checks}, timeout=_POLL_INTERVAL_S))[0]:
                 rows = await asyncio.to_thread(
-                    self._reads.states.reader(view.group).packs, view.repository_id
+                    self.reads.states.reader(view.group).packs, view.repository_id
                 )
                 if not {row.digest for row in rows}.issuperset(removed):
                     raise PacksChanged(
@@ -310,7 +303,7 @@ class PackSwitch:
             lfs_files_dropped=applied.repository.lfs_files_dropped,
             lfs_bytes_dropped=applied.repository.lfs_bytes_dropped,
         )
-        self._metrics.maintenance_packs_removed.inc(outcome.packs_removed)
+        self.metrics.maintenance_packs_removed.inc(outcome.packs_removed)
         log.info(
             "packs replaced",
             extra=fields(

@@ -7,6 +7,7 @@ abandoned leaves nothing anywhere.
 
 import asyncio
 import contextlib
+import dataclasses
 import fcntl
 import functools
 import math
@@ -40,24 +41,19 @@ _MEMORY_POLL_S = 1.0
 type Arrival = asyncio.Future[None]
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Overlap[T]:
     """Starts the check and the copies of an upload once it is large. `async with` ends both."""
 
-    def __init__(
-        self,
-        upload: Upload,
-        group: int,
-        verify: Callable[..., Coroutine[Any, Any, T]],
-        report: Callable[[core_pb2.ReplicateUploadRequest], Awaitable[None]],
-        tasks: Tasks,
-    ) -> None:
-        """`verify` takes `held` or `arrival`, as `Verification.verify_upload`. `report` tells the
-        core how far it may read."""
-        self._upload = upload
-        self._group = group
-        self._verify = verify
-        self._report = report
-        self._tasks = tasks
+    upload: Upload
+    group: int
+    # Takes `held` or `arrival`, as `Verification.verify_upload`.
+    verify: Callable[..., Coroutine[Any, Any, T]]
+    # Tells the core how far it may read.
+    report: Callable[[core_pb2.ReplicateUploadRequest], Awaitable[None]]
+    tasks: Tasks
+
+    def __post_init__(self) -> None:
         self._checking: asyncio.Task[T] | None = None
 
     async def __aenter__(self) -> Overlap[T]:
@@ -75,24 +71,24 @@ class Overlap[T]:
             self._has_news.set()
             return
 
-        size_bytes = self._upload.size_bytes
+        size_bytes = self.upload.size_bytes
         objects = PACK_HEADER.unpack_from(batch)[2] if size_bytes == len(batch) else 0
         if size_bytes >= _LARGE_BYTES or objects >= _LARGE_OBJECTS:
             self._has_news: asyncio.Event = asyncio.Event()
             self._arrival: Arrival = asyncio.get_running_loop().create_future()
-            self._copying: asyncio.Task[None] = self._tasks.spawn(self._copy(), "copy a pack")
-            self._checking = self._tasks.spawn(self._check(), "check a pack")
+            self._copying: asyncio.Task[None] = self.tasks.spawn(self._copy(), "copy a pack")
+            self._checking = self.tasks.spawn(self._check(), "check a pack")
 
     async def verified(self) -> T:
         """Lets the check finish, and returns its result. Call it after the pack's last byte."""
         if self._checking is None:
-            return await self._verify(held=self._upload.held)
+            return await self.verify(held=self.upload.held)
         self._arrival.set_result(None)
         return await self._checking
 
     async def _check(self) -> T:
         try:
-            return await self._verify(arrival=self._arrival)
+            return await self.verify(arrival=self._arrival)
         except BaseException:
             self._copying.cancel()  # the client may send gigabytes before it reads the refusal
             raise
@@ -101,21 +97,21 @@ class Overlap[T]:
         """Keeps the core informed. If that fails, the pack is copied after its check."""
         current_phases.set(())  # the request does not wait for this task
         news = functools.partial(
-            core_pb2.ReplicateUploadRequest, group=self._group, upload=self._upload.path.name
+            core_pb2.ReplicateUploadRequest, group=self.group, upload=self.upload.path.name
         )
         try:
             while True:
                 self._has_news.clear()
-                await self._report(news(readable_bytes=self._upload.size_bytes - TAIL_BYTES))
+                await self.report(news(readable_bytes=self.upload.size_bytes - TAIL_BYTES))
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_NEWS_S_MAX):
                         await self._has_news.wait()
         finally:
-            self._tasks.spawn(self._end(news(abandoned=True)), "end the copies of a pack")
+            self.tasks.spawn(self._end(news(abandoned=True)), "end the copies of a pack")
 
     async def _end(self, news: core_pb2.ReplicateUploadRequest) -> None:
         with contextlib.suppress(QuorepoError):  # the core also ends the copies of a silent upload
-            await self._report(news)
+            await self.report(news)
 
 
 async def ingest_arriving(

@@ -182,53 +182,41 @@ async def _succeeded(confirmed: asyncio.Task[None]) -> bool:
     return True
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Operations:
     """Runs the API's commits, merges and tags, each of which updates one ref exactly once."""
 
-    def __init__(
-        self,
-        commit_keys: CommitKeys,
-        directory: Directory,
-        fork_walks: ForkWalks,
-        fsck: FsckRules,
-        push_slots: PushSlots,
-        queries: QueryWorkers,
-        reads: Reads,
-        transactions: Transactions,
-        workers: WorkerPool,
-        tasks: Tasks,
-        metrics: EdgeMetrics,
-        api: ApiSection,
-        limits: StorageLimits,
-        node: NodeSection,
-        workers_config: WorkersSection,
-    ) -> None:
-        self._commit_keys = commit_keys
-        self._directory = directory
-        self._fork_walks = fork_walks
-        self._fsck = fsck
-        self._push_slots = push_slots
-        self._queries = queries
-        self._reads = reads
-        self._transactions = transactions
-        self._workers = workers
-        self._tasks = tasks
-        self._metrics = metrics
-        self._api = api
-        self._limits = limits
-        self._node = node
-        self._walks = walk_slots(workers_config.count, metrics)
+    commit_keys: CommitKeys
+    directory: Directory
+    fork_walks: ForkWalks
+    fsck: FsckRules
+    push_slots: PushSlots
+    queries: QueryWorkers
+    reads: Reads
+    transactions: Transactions
+    workers: WorkerPool
+    tasks: Tasks
+    metrics: EdgeMetrics
+    api: ApiSection
+    limits: StorageLimits
+    node: NodeSection
+    workers_config: WorkersSection
+
+    def __post_init__(self) -> None:
+        self._walks = walk_slots(self.workers_config.count, self.metrics)
         self._queues = BranchQueues(
-            api.branch_turn_s, api.branch_writers_max, queue_hooks(metrics, "branches")
+            self.api.branch_turn_s,
+            self.api.branch_writers_max,
+            queue_hooks(self.metrics, "branches"),
         )
-        self._backoff = BranchBackoff(reads)
+        self._backoff = BranchBackoff(self.reads)
 
     @contextlib.asynccontextmanager
     async def confirming(self, timeout_s: float) -> AsyncIterator[asyncio.Task[None]]:
         """Starts a read index request in the background while the rest of an API request arrives,
         and yields its task, which `run` awaits.
         """
-        confirmed = asyncio.create_task(self._reads.states.confirm(timeout_s))
+        confirmed = asyncio.create_task(self.reads.states.confirm(timeout_s))
         confirmed.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
             for _ in range(_TURNS_UNTIL_ASKED):
@@ -264,7 +252,7 @@ class Operations:
         if not self._queues.is_free(branch):
             # A request queues only if it can run now and is not done yet.
             await self._confirm(confirmed, left_s)
-            view = await self._reads.open(path, consistency="local")
+            view = await self.reads.open(path, consistency="local")
             _, result = await self._recorded(origin, 0, view, again)
             if result is not None:
                 return UpdateResult(
@@ -283,9 +271,9 @@ class Operations:
         early = None if is_long else await self._begin(path, origin, build)
         attempt = 0
         while True:
-            with Phase("look", self._metrics.operation_phase("look")):
+            with Phase("look", self.metrics.operation_phase("look")):
                 await self._confirm(confirmed if attempt == 0 else None, left_s)
-                view = await self._reads.open(path, consistency="local")
+                view = await self.reads.open(path, consistency="local")
                 attempt, result = await self._recorded(origin, attempt, view, again)
             change = RefChange(ref, None, None)
             if result is None:
@@ -296,13 +284,13 @@ class Operations:
                 change = RefChange(ref, built.new, built.expected)
                 work = self._commit(view, change, built, origin.attempt(attempt), left_s)
                 # From here on a client that goes away changes nothing any more.
-                result = await self._tasks.finish(work, f"operation {path}")
+                result = await self.tasks.finish(work, f"operation {path}")
                 if result.refs[0].status == log_pb2.REF_STATUS_OK:
                     self._backoff.won((path, ref), change.new)
             early = None
             assert result is not None
             # Prepares the new view for the next reader, which is often this client.
-            self._tasks.spawn(self._reads.find(path, consistency="local"), f"look at {path}")
+            self.tasks.spawn(self.reads.find(path, consistency="local"), f"look at {path}")
             if not (again and _is_stale(result)):
                 return UpdateResult(json.loads(result.answer or b"{}"), result, change)
             self._backoff.lost(origin.attempt(attempt).request_id)
@@ -317,7 +305,7 @@ class Operations:
     async def _confirm(self, confirmed: asyncio.Task[None] | None, left_s: LeftS) -> None:
         """Waits until this node's state is new enough; `confirmed` may have shown that already."""
         if confirmed is None or not await _succeeded(confirmed):
-            await self._reads.states.confirm(left_s(READ_INDEX_TIMEOUT_S))
+            await self.reads.states.confirm(left_s(READ_INDEX_TIMEOUT_S))
 
     async def _recorded(
         self, origin: Origin, attempt: int, view: RepositoryView, again: bool
@@ -334,7 +322,7 @@ class Operations:
 
     async def _begin(self, path: str, origin: Origin, build: Build) -> _Early | None:
         """Builds on this node's state while it checks whether that state is current."""
-        view = await self._reads.find(path, consistency="local")
+        view = await self.reads.find(path, consistency="local")
         if view is None or await self._kept(origin, view) is not None:
             return None
         rules = self._file_rules(view)
@@ -344,10 +332,10 @@ class Operations:
             return _Early(view, rules, error)
 
     def _file_rules(self, view: RepositoryView) -> list[FileRule]:
-        return file_rules(self._directory, Resource(view.path, view.repository_id))
+        return file_rules(self.directory, Resource(view.path, view.repository_id))
 
     async def _kept(self, step: Origin, view: RepositoryView) -> log_pb2.TransactionResult | None:
-        kept = await self._reads.results.of(step, view.repository_id)
+        kept = await self.reads.results.of(step, view.repository_id)
         if kept is None or kept.WhichOneof("kind") != "transaction" or not kept.transaction.refs:
             return None
         return kept.transaction
@@ -358,9 +346,9 @@ class Operations:
     ) -> log_pb2.TransactionResult:  # fmt: skip
         view = view.in_format(built.object_format or view.object_format)
         reservation = Reservation(view.path, view.repository_id, view.group)
-        with Phase("replicate", self._metrics.operation_phase("replicate")):
+        with Phase("replicate", self.metrics.operation_phase("replicate")):
             for pack in non_inline_packs(built.packs):
-                await self._transactions.replicate(reservation, pack, left_s(math.inf))
+                await self.transactions.replicate(reservation, pack, left_s(math.inf))
 
         async def verify(_target: Target) -> Verified:
             raise Unavailable(
@@ -375,8 +363,8 @@ class Operations:
             needs_lfs_files=built.needs_lfs_files,
             missing_lfs_option=built.missing_lfs_option,
         )
-        with Phase("commit", self._metrics.operation_phase("commit")):
-            return await self._transactions.commit(
+        with Phase("commit", self.metrics.operation_phase("commit")):
+            return await self.transactions.commit(
                 verified,
                 [change],
                 atomic=True,
@@ -402,16 +390,16 @@ class Operations:
 
         `own_urls`, `keeps`: see `RunOperation`.
         """
-        self._push_slots.check_open()
-        self._transactions.backlog.check()
-        with Phase("build", self._metrics.operation_phase("build")):
-            keys = self._commit_keys
+        self.push_slots.check_open()
+        self.transactions.backlog.check()
+        with Phase("build", self.metrics.operation_phase("build")):
+            keys = self.commit_keys
             signs = not isinstance(operation, Fetch | MakeTag) and keys.signs(view, ref)
             if isinstance(operation, CommitFiles | MakeTag) and not (signs or keeps):
                 with contextlib.suppress(TooMuchWork):
                     return self._make_inline(view, ref, operation)
-            async with self._push_slots.take():
-                fsck = self._fsck.policy(view.path).overrides
+            async with self.push_slots.take():
+                fsck = self.fsck.policy(view.path).overrides
                 job = RunOperation(
                     operation, ref, view.layout.new_upload(), self._merge_folder(), fsck
                 )
@@ -424,11 +412,11 @@ class Operations:
 
                 async def run(fork: RefValues | None) -> OperationResult | Conflicts:
                     job.fork = fork
-                    timeout_s = self._limits.worker_timeout_s
-                    return await self._workers.run(job, view.describe(), timeout_s)
+                    timeout_s = self.limits.worker_timeout_s
+                    return await self.workers.run(job, view.describe(), timeout_s)
 
                 if view.foreign and view.row.forked_from:
-                    return await self._fork_walks.with_ref_values(view.foreign.own, run)
+                    return await self.fork_walks.with_ref_values(view.foreign.own, run)
                 return await run(None)
 
     def _make_inline(
@@ -441,11 +429,11 @@ class Operations:
             or len(operation.actions) > _INLINE_ACTIONS_MAX
         ):
             raise TooMuchWork
-        if not self._reads.are_open(view, with_graph=False):
+        if not self.reads.are_open(view, with_graph=False):
             raise TooMuchWork
-        fsck = self._fsck.policy(view.path)
+        fsck = self.fsck.policy(view.path)
         return run_with_budget(
-            lambda: run_small_operation(view.packs, ref, operation, self._limits, fsck),
+            lambda: run_small_operation(view.packs, ref, operation, self.limits, fsck),
             ReadBudget(),
         )
 
@@ -464,15 +452,15 @@ class Operations:
                 api.read_timeout_s, or what the caller's deadline left of it.
         """
         try:
-            async with self._queries.one(view.path) as workers:
-                fsck = self._fsck.policy(view.path).overrides
+            async with self.queries.one(view.path) as workers:
+                fsck = self.fsck.policy(view.path).overrides
                 job = CheckMerge(operation, self._merge_folder(), texts, fsck)
                 return await workers.run(job, view.describe(), timeout_s)
         except LimitExceeded as error:
             if error.limit != "limits.worker_timeout_s":
                 raise
-            api = self._api
+            api = self.api
             raise timeout_error(api, "the operation", timeout_s, "read_timeout_s") from None
 
     def _merge_folder(self) -> Path:
-        return self._node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}"
+        return self.node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}"

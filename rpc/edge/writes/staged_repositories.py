@@ -33,21 +33,17 @@ from quorepo.storage.processes.logs import fields, request_text
 log = logging.getLogger(__name__)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class StagedRepositories:
     """Fills a new repository under a temporary path, and renames it when it is complete."""
 
-    def __init__(
-        self,
-        reads: Reads,
-        reservations: Reservations,
-        transactions: Transactions,
-        verifier: Verifier,
-    ) -> None:
-        self._reads = reads
-        self._reservations = reservations
-        self._transactions = transactions
-        self._verifier = verifier
-        self._directory = reads.states.reader(GROUP_DIRECTORY)
+    reads: Reads
+    reservations: Reservations
+    transactions: Transactions
+    verifier: Verifier
+
+    def __post_init__(self) -> None:
+        self._directory = self.reads.states.reader(GROUP_DIRECTORY)
 
     async def reserve_path(self, target: Target, origin: Origin) -> tuple[Target, Reservation]:
         """Reserves a temporary path under which this request fills a new repository, and deletes
@@ -57,21 +53,21 @@ class StagedRepositories:
             Unavailable: not known; nothing happened.
         """
         start = STAGING_PREFIX + request_text(origin.request_id)
-        for left, counter in await self._reads.states.in_thread(lambda: self._living(start)):
+        for left, counter in await self.reads.states.in_thread(lambda: self._living(start)):
             needs_grants = origin.ctx is not None and not origin.ctx.identity.reads_all
-            if needs_grants and await self._reads.creator(left.repository_id) != origin.actor:
+            if needs_grants and await self.reads.creator(left.repository_id) != origin.actor:
                 raise foreign_request()
             aside = Reservation(f"{left.path}-left", left.repository_id, left.group)
             try:
                 # An attempt that still runs can't finish any more, or has just done so.
-                await self._reservations.rename(left, aside.path, counter, origin.another())
+                await self.reservations.rename(left, aside.path, counter, origin.another())
             except NotFound:
                 continue
             except OutcomeUnknown as error:  # whether what is left was moved away
                 raise Unavailable(error.message, next_step="try again") from error
             await self.drop(aside, origin)
         here = dataclasses.replace(target, path=f"{start}-{os.urandom(4).hex()}")
-        return here, await self._transactions.reserve_path(here, origin.another())
+        return here, await self.transactions.reserve_path(here, origin.another())
 
     async def fill(
         self,
@@ -94,8 +90,8 @@ class StagedRepositories:
             for number, part in enumerate(parts, 1):
                 is_last = number == len(parts)
                 if series.is_begun:
-                    verification = self._verifier.begin(part, _no_progress)
-                result = await self._transactions.commit(
+                    verification = self.verifier.begin(part, _no_progress)
+                result = await self.transactions.commit(
                     verified,
                     part,
                     atomic=True,
@@ -132,7 +128,7 @@ class StagedRepositories:
             OutcomeUnknown: retry with the same request id. Else as `fill`.
         """
         try:
-            await self._reservations.rename(reservation, path, counter, origin.another())
+            await self.reservations.rename(reservation, path, counter, origin.another())
         except OutcomeUnknown:
             raise
         except QuorepoError:
@@ -144,10 +140,10 @@ class StagedRepositories:
         Raises no QuorepoError.
         """
         try:
-            await self._reservations.delete(reservation, 0, origin.another(), PROPOSE_TIMEOUT_S)
+            await self.reservations.delete(reservation, 0, origin.another(), PROPOSE_TIMEOUT_S)
         except NotFound:  # not made yet, or deleted already
             with contextlib.suppress(QuorepoError):  # a name that nobody sees is all that is left
-                await self._reservations.free(reservation, origin)
+                await self.reservations.free(reservation, origin)
         except QuorepoError as error:
             log.warning(
                 "could not delete an unfinished repository",
@@ -158,7 +154,7 @@ class StagedRepositories:
 
     def _living(self, start: str) -> list[tuple[Reservation, int]]:
         """The repositories whose paths have this prefix, each with its revision."""
-        views = [self._reads.lookup(row.path) for row in self._directory.paths(prefix=start)]
+        views = [self.reads.lookup(row.path) for row in self._directory.paths(prefix=start)]
         return [
             (Reservation(view.path, view.repository_id, view.group), view.row.counter)
             for view in views

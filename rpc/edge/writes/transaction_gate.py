@@ -142,31 +142,21 @@ class _DefaultBranch:
         return with_default_branch(rules, self.name)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Gate:
     """Checks permissions, rules, LFS, callbacks and quotas just before a transaction is proposed.
 
     Lives in the edge's event loop.
     """
 
-    def __init__(
-        self,
-        callbacks: Callbacks,
-        commit_names: CommitNames,
-        directory: Directory,
-        lfs_checker: LfsChecker,
-        previews: Previews,
-        quotas: Quotas,
-        reads: Reads,
-        rule_checker: RuleChecker,
-    ) -> None:
-        self._callbacks = callbacks
-        self._commit_names = commit_names
-        self._directory = directory
-        self._lfs_checker = lfs_checker
-        self._previews = previews
-        self._quotas = quotas
-        self._reads = reads
-        self._rule_checker = rule_checker
+    callbacks: Callbacks
+    commit_names: CommitNames
+    directory: Directory
+    lfs_checker: LfsChecker
+    previews: Previews
+    quotas: Quotas
+    reads: Reads
+    rule_checker: RuleChecker
 
     async def check(self, proposal: Proposal) -> Verdict:
         """Checks a transaction against its caller's rights, the rules, LFS, callbacks and quotas.
@@ -189,7 +179,7 @@ class Gate:
 
             # The view comes first, so that a request is never checked against its own effect.
             view = await self._view(proposal, terms)
-            if await self._reads.results.of(proposal.origin, proposal.reservation.repository_id):
+            if await self.reads.results.of(proposal.origin, proposal.reservation.repository_id):
                 # This is a retry. Apply returns the stored result, and ignores these refusals.
                 return Verdict(changes, {change.name: REFUSED_BEFORE for change in changes})
 
@@ -235,7 +225,7 @@ class Gate:
         is_import = bool(proposal.final_path)
         may_lack_files = is_import or proposal.verified.is_for_cache
         uses_lfs = proposal.verified.needs_lfs_files or (
-            not may_lack_files and await self._lfs_checker.concerns(proposal.reservation)
+            not may_lack_files and await self.lfs_checker.concerns(proposal.reservation)
         )
 
         # All waiting comes first, so that the rights and rules are current when this returns.
@@ -244,9 +234,9 @@ class Gate:
         path = await self._present_path(proposal.reservation)
 
         resource = _authorize(ctx, proposal, path)
-        callbacks = callbacks_on(self._directory, resource.scopes)
+        callbacks = callbacks_on(self.directory, resource.scopes)
         rules = rules_for(
-            self._directory,
+            self.directory,
             ctx.identity,
             resource,
             is_import=is_import,
@@ -259,11 +249,11 @@ class Gate:
             return await self._terms(ctx, proposal, await self._default_branch(proposal))
         if proposal.verified.is_unreviewed:
             rules = tuple(map(for_unreviewed, rules))
-        quotas = self._quotas.on(resource.path)
+        quotas = self.quotas.on(resource.path)
 
         # The advertisement's read index is not enough in two cases. git-lfs uploads after it, maybe
         # to another node. And a quota also counts the repositories that it did not wait for.
-        states = self._reads.states
+        states = self.reads.states
         if ctx.relies_on_advertisement and (
             uses_lfs or (quotas and states.confirmations.is_behind)
         ):
@@ -276,7 +266,7 @@ class Gate:
 
     async def _default_branch(self, proposal: Proposal) -> _DefaultBranch:
         """Returns the repository's default branch, or the one that the proposal gives it."""
-        reservation, states = proposal.reservation, self._reads.states
+        reservation, states = proposal.reservation, self.reads.states
 
         def read() -> _DefaultBranch:
             row = states.reader(reservation.group).repository(reservation.repository_id)
@@ -289,7 +279,7 @@ class Gate:
 
     async def _present_path(self, reservation: Reservation) -> str:
         """Brings the directory up to date, and returns the repository's path after any renames."""
-        directory = self._directory
+        directory = self.directory
         if not directory.is_in_use:  # so no right or rule depends on the path
             return reservation.path
 
@@ -299,7 +289,7 @@ class Gate:
         # Without a majority the rights may be outdated, yet the proposal could wait until one is
         # back. Unlike the directory's `confirm`, this one raises if there is none.
         if directory.is_cut_off:
-            await self._reads.states.confirm()
+            await self.reads.states.confirm()
 
         paths = directory.rows(access.paths_of, reservation.repository_id)
         return paths[0] if paths else reservation.path
@@ -308,7 +298,7 @@ class Gate:
         """The repository as it is now, with all refs; None if the proposal creates it."""
         reservation = proposal.reservation
         path = reservation.path if proposal.final_path else terms.resource.path
-        view = await self._reads.find(path, consistency="local")
+        view = await self.reads.find(path, consistency="local")
         if view is not None and view.repository_id == reservation.repository_id:
             view = proposal.verified.target.fit(view)
             return view if proposal.ahead is None else _as_expected(view, proposal.changes)
@@ -358,7 +348,7 @@ class Gate:
 
                 now = dataclasses.replace(verified.target, view=view)
                 if terms.uses_lfs:
-                    refused |= await self._lfs_checker.refusals(
+                    refused |= await self.lfs_checker.refusals(
                         ctx,
                         dataclasses.replace(verified, target=now),
                         _not_refused(to_walk, refused),
@@ -371,7 +361,7 @@ class Gate:
                     left = _not_refused(to_walk, refused)
                     # Without rules, such a name causes only a warning.
                     rules = () if _is_copy(ctx, proposal, view) else terms.rules
-                    refused |= await self._commit_names.refusals(ctx, now, left, new_packs, rules)
+                    refused |= await self.commit_names.refusals(ctx, now, left, new_packs, rules)
 
         return refused
 
@@ -386,15 +376,15 @@ class Gate:
         """Begins the checks of rules, and asks maintenance for space under a size limit."""
         hash_bytes = proposal.verified.target.object_format.hash_bytes
         push_bytes = sum(pack.thin_bytes + hash_bytes for pack in proposal.verified.packs)
-        size = await self._rule_checker.own_bytes(view, terms.rules, new) if new else 0
+        size = await self.rule_checker.own_bytes(view, terms.rules, new) if new else 0
 
-        checks = self._rule_checker.begin(terms.rules, changes)
+        checks = self.rule_checker.begin(terms.rules, changes)
         checks.without_objects(push_bytes=push_bytes, repository_bytes=size)
 
         if checks.is_full:
-            self._rule_checker.request_pack_merge(view, "limit")
+            self.rule_checker.request_pack_merge(view, "limit")
         elif size and _is_mostly_bases(view):
-            self._rule_checker.request_pack_merge(view, "bases")
+            self.rule_checker.request_pack_merge(view, "bases")
         return checks
 
     async def _check_shadowing(
@@ -426,7 +416,7 @@ class Gate:
             if not _keeps_names(ctx, proposal):
                 checks.by_case(changes, refs, head, first_ref)
 
-        await self._reads.states.in_group(reservation.group, check)
+        await self.reads.states.in_group(reservation.group, check)
 
     async def _over_quota(
         self,
@@ -443,15 +433,15 @@ class Gate:
         packs = {pack.digest: counted_bytes(pack) for pack in proposal.verified.packs}
         if names and not proposal.is_begun and (packs or view is None):
             try:
-                await self._quotas.admit(
+                await self.quotas.admit(
                     terms.resource.path, proposal.reservation.repository_id, packs
                 )
             except QuotaExceeded as error:
-                self._rule_checker.request_pack_merge(view, "quota", error.folder)
+                self.rule_checker.request_pack_merge(view, "quota", error.folder)
                 advice = SPACE_ADVICE if view is not None and error.excess_bytes else ""
                 return dict.fromkeys(names, error.why + advice)
             if _is_mostly_bases(view):
-                self._rule_checker.request_pack_merge(view, "bases")
+                self.rule_checker.request_pack_merge(view, "bases")
         return {}
 
     async def _ask_callbacks(
@@ -466,20 +456,18 @@ class Gate:
         packs = () if proposal.is_begun else (*(proposal.ahead or ()), *verified.packs)
         async with _turn(proposal.walks):
             with Phase("rules"), admitted():
-                forced = await self._rule_checker.forced(view, changes, packs)
+                forced = await self.rule_checker.forced(view, changes, packs)
         pending = PendingRefChange(
             proposal.origin,
             proposal.reservation.repository_id,
-            self._previews.new(
-                terms.resource.path, view, verified.target.object_format, new, packs
-            ),
+            self.previews.new(terms.resource.path, view, verified.target.object_format, new, packs),
             [(change.name, _hex(change.expected), _hex(change.new)) for change in changes],
             proposal.push_options,
             forced=forced,
         )
         if proposal.say:
             proposal.say("Waiting for a callback to allow the push\n")
-        reason = await self._callbacks.refusal_by(terms.callbacks, pending)
+        reason = await self.callbacks.refusal_by(terms.callbacks, pending)
         return dict.fromkeys(new, reason) if reason else {}
 
 

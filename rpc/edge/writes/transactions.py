@@ -95,6 +95,7 @@ class _OutdatedVerdict(Exception):
     """Raised when rules, callbacks or quotas changed while a transaction waited for its turn."""
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Transactions:
     """Commits ref changes through Raft.
 
@@ -102,31 +103,17 @@ class Transactions:
     retries if the path of a new repository still names the id of a deleted repository.
     """
 
-    def __init__(
-        self,
-        backlog: BacklogLimit,
-        core: Core,
-        entry_sharing: EntrySharing,
-        gate: Gate,
-        large_entries: LargeEntries,
-        portable_names: PortableNames,
-        reads: Reads,
-        reservations: Reservations,
-        entry_limit: EntryLimit,
-        git: GitSection,
-        push_config: PushSection,
-    ) -> None:
-        self.backlog = backlog  # asked by each writer before it takes new bytes
-        self._core = core
-        self._entry_sharing = entry_sharing
-        self._gate = gate
-        self._large_entries = large_entries
-        self._portable_names = portable_names
-        self._reads = reads
-        self._reservations = reservations
-        self._entry_limit = entry_limit
-        self._git = git
-        self.push_config = push_config
+    backlog: BacklogLimit  # asked by each writer before it takes new bytes
+    core: Core
+    entry_sharing: EntrySharing
+    gate: Gate
+    large_entries: LargeEntries
+    portable_names: PortableNames
+    reads: Reads
+    reservations: Reservations
+    entry_limit: EntryLimit
+    git: GitSection
+    push_config: PushSection
 
     async def stored_result(
         self, path: str, view: RepositoryView | None, origin: Origin
@@ -139,7 +126,7 @@ class Transactions:
         """
         scope = None if view is None else view.repository_id
         for deletions in range(_ATTEMPTS_MAX):
-            found = await self._reads.results.of(origin.at(Step.TRANSACTION, deletions), scope)
+            found = await self.reads.results.of(origin.at(Step.TRANSACTION, deletions), scope)
             if found is not None and found.transaction.refs:
                 answer = found.transaction.answer
                 if view is not None or answer in self._first_answers(path):
@@ -169,7 +156,7 @@ class Transactions:
         """
         if target.view is not None:
             return Reservation(target.path, target.view.repository_id, target.view.group)
-        reservation = await self._reservations.reserve(
+        reservation = await self.reservations.reserve(
             target.path, origin.step(f"reserve {attempt}"), transfer=target.transfer
         )
         # A used request id gets its first reservation back, wherever that repository is by now.
@@ -183,7 +170,7 @@ class Transactions:
 
     async def report_upload(self, news: core_pb2.ReplicateUploadRequest) -> None:
         """Tells the core how much of an arriving pack it may stream. Raises Unavailable."""
-        await self._core.replicate_upload(news, _REPLICATE_TIMEOUT_S)
+        await self.core.replicate_upload(news, _REPLICATE_TIMEOUT_S)
 
     async def replicate(
         self, reservation: Reservation, pack: log_pb2.PackAddition, timeout_s_max: float = math.inf
@@ -194,7 +181,7 @@ class Transactions:
         try:
             with Phase("replicate"):
                 async with asyncio.timeout(None if math.isinf(timeout_s_max) else timeout_s_max):
-                    await self._core.replicate_pack(group, repository_id, pack, timeout_s)
+                    await self.core.replicate_pack(group, repository_id, pack, timeout_s)
         except TimeoutError:
             raise Unavailable(
                 "deadline exceeded before a majority had the pack",
@@ -246,7 +233,7 @@ class Transactions:
             Unavailable, and what `Gate.check` raises: certainly not applied.
             OutcomeUnknown: it may be applied, now or later.
         """
-        self._entry_limit.check_count(len(changes), "ref changes in one transaction")
+        self.entry_limit.check_count(len(changes), "ref changes in one transaction")
         check_depth(changes)
         if (record := current_change()) is not None and not record.knows_refs:
             record.asked(changes)
@@ -300,7 +287,7 @@ class Transactions:
                 if begun_id or verified.target.view is not None:
                     raise _gone(verified.target) from None
                 # The request creates a repository, and the path still names a deleted one.
-                await self._reservations.free(reservation, origin)
+                await self.reservations.free(reservation, origin)
                 deletions += 1
 
             reservation = None
@@ -311,7 +298,7 @@ class Transactions:
         """Returns whether the repository had no refs when it was verified, and has none now."""
         if not is_empty(target.view):
             return False
-        return is_empty(await self._reads.find(target.path, consistency="local"))
+        return is_empty(await self.reads.find(target.path, consistency="local"))
 
     async def _reopen(self, target: Target, begun_id: str) -> Target:
         """Returns the target with a current view, to verify against after a prune.
@@ -319,7 +306,7 @@ class Transactions:
         Raises NotFound if its repository is gone, or is not the one that has the earlier parts.
         It runs while Reverify is being handled, which is not that error's cause.
         """
-        view = await self._reads.find(target.path)
+        view = await self.reads.find(target.path)
         if begun_id and (view is None or view.repository_id != begun_id):
             raise _gone(target) from None
         if view is None and target.view is not None:  # the write must not create it again
@@ -351,13 +338,13 @@ class Transactions:
         """Raises InvalidArgument for a ref that fails `check_new_name`, unless it exists, is hidden
         from clones, or gets a former value back, as in a restore from a backup."""
         refs = () if view is None else view.refs
-        hidden = self._git.hidden_prefixes
+        hidden = self.git.hidden_prefixes
         new = [c for c in unusual if c.name not in refs and not is_hidden(c.name, hidden)]
 
         former: dict[bytes, set[bytes]] = {}
         if new and view is not None:
             names = {change.name for change in new}
-            former = await self._reads.states.in_group(
+            former = await self.reads.states.in_group(
                 view.group, lambda state: former_values(state, view.repository_id, names)
             )
 
@@ -409,7 +396,7 @@ class Transactions:
         # An import or a restored copy is checked as a whole, and a cache shows its forge's refs.
         is_filled = proposal.final_path or is_temporary(reservation.path)
         if ctx is not None and not (is_filled or proposal.verified.is_for_cache):
-            await self._portable_names.warn_of_new(ctx, reservation, created)
+            await self.portable_names.warn_of_new(ctx, reservation, created)
 
     async def _check_and_send(
         self, proposal: Proposal, extras: log_pb2.Transaction, timeout_s: float
@@ -417,12 +404,12 @@ class Transactions:
         """Passes the gate and proposes in its turn; again if the rules changed during the wait."""
         group, cost_us = proposal.reservation.group, apply_cost_us(proposal.changes)
         for _ in range(_CHECKS_MAX):
-            verdict = await self._gate.check(proposal)
+            verdict = await self.gate.check(proposal)
             send = functools.partial(
                 self._send, proposal, verdict, extras, timeout_s, may_wait=cost_us > CHEAP_US
             )
             with contextlib.suppress(_OutdatedVerdict):
-                return verdict, (await self._large_entries.run(group, cost_us, send)).transaction
+                return verdict, (await self.large_entries.run(group, cost_us, send)).transaction
         raise Unavailable("the rules change faster than they are checked", next_step="try again")
 
     async def _send(
@@ -435,7 +422,7 @@ class Transactions:
         *,
         may_wait: bool,
     ) -> log_pb2.Result:
-        if may_wait and verdict.terms and not await self._gate.still_holds(proposal, verdict):
+        if may_wait and verdict.terms and not await self.gate.still_holds(proposal, verdict):
             raise _OutdatedVerdict
 
         command = transaction_command(proposal, verdict)
@@ -445,7 +432,7 @@ class Transactions:
         if proposal.say:
             proposal.say("Waiting for a majority to agree\n")
         with Phase("commit"):
-            return await self._entry_sharing.propose(proposal.reservation.group, command, timeout_s)
+            return await self.entry_sharing.propose(proposal.reservation.group, command, timeout_s)
 
     def _former(
         self,
@@ -458,7 +445,7 @@ class Transactions:
         if not any(change.any_old for change in changes):
             return {}
         counter = result.revision.counter
-        return self._reads.changed(
+        return self.reads.changed(
             reservation.group, reservation.repository_id, counter, step.request_id, len(changes)
         )
 

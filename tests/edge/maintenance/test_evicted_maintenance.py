@@ -56,7 +56,7 @@ def test_pack_merge_waits_for_space_in_the_tier_backlog(api, work):
     server.do(server.core.propose(1, command, 10.0))
     push_many(api, work, "r", 4)
     for limit, is_merged in ((6000, False), (10**6, True)):
-        edge.maintenance.pack_switch._tier = edge.maintenance.pack_switch._tier.model_copy(
+        edge.maintenance.pack_switch.tier = edge.maintenance.pack_switch.tier.model_copy(
             update={"backlog_bytes_max": limit}
         )
         search(server)

@@ -64,7 +64,7 @@ class Repositories:
     def maintain_days_later(self):
         self.maintain()
         later = mock.Mock(now_ms=lambda: int(1000 * (time.time() + 2 * DAY_S)))
-        with mock.patch.object(self.maintenance, "_clock", later):
+        with mock.patch.object(self.maintenance, "clock", later):
             self.server.do(self.maintenance._search())
         self.maintain()
 
@@ -73,7 +73,7 @@ class Repositories:
         use = mock.Mock(repository_id=view.repository_id, counter=view.row.counter)
         settings = mock.Mock(prune=True, prune_interval_s=DAY_S)
         with mock.patch.multiple(
-            pruning, _storage_config=settings, _now_s=lambda: time.time() + 2 * DAY_S
+            pruning, storage_config=settings, _now_s=lambda: time.time() + 2 * DAY_S
         ):
             return pruning.is_due(use, since_s=0)
 
@@ -224,7 +224,7 @@ def test_repack_of_an_old_pack_waits_for_its_schedule_disk_space_and_a_local_cop
 def test_repack_does_not_combine_old_packs_with_recent_ones(repos, bloated):
     repos.edit(bloated, 1)
     young = repos.view(bloated).pack_rows[-1]
-    due = repos.maintenance._repacks.due(repos.view(bloated).repository_id, has_turn=True)
+    due = repos.maintenance.repacks.due(repos.view(bloated).repository_id, has_turn=True)
     assert [pack.arrived_ms < young.arrived_ms for pack in repos.server.do(due)] == [True]
 
 
@@ -308,7 +308,7 @@ def push_mirror(repos, path, folder, crossing):
 def forget_as_after_a_restart(repos):
     repos.server.do(repos.maintenance._due.changed())
     repos.maintenance._due.to_untangle.clear()
-    repos.maintenance._repacks._checked.clear()
+    repos.maintenance.repacks._checked.clear()
     repos.maintenance._turns_since_s = None
 
 
@@ -383,7 +383,7 @@ def test_delta_island_repack_waits_for_space_a_local_copy_its_table_and_throttli
     edge, maintenance = repos.server.edge, repos.maintenance
     paths = path, f"{path}-second"
     counts = [push_mirror(repos, one, tmp_path, 520) for one in paths]
-    turned_off = maintenance._storage_config.model_copy(update={"consolidate": False})
+    turned_off = maintenance.storage_config.model_copy(update={"consolidate": False})
 
     def tangled_after_a_step():
         ids = [repos.view(one).repository_id for one in paths]

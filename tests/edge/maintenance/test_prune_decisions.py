@@ -302,7 +302,7 @@ def test_failed_prune_stays_due_and_succeeds_on_retry(repository, dead, monkeypa
 def test_an_automatic_prune_rewrites_no_pack_above_its_limit(repository, dead, monkeypatch):
     settings = repository.node.edge.config.storage
     limited = settings.model_copy(update={"consolidation_bytes_max": 100})
-    monkeypatch.setattr(repository.pruning, "_storage_config", limited)
+    monkeypatch.setattr(repository.pruning, "storage_config", limited)
     repository.prune_automatically()
     assert dead in repository.view.packs
 
