@@ -23,6 +23,7 @@ from quorepo.rpc.edge.fronts.link import Handlers, Link
 from quorepo.rpc.edge.fronts.pool import Fronts
 from quorepo.rpc.edge.grpc.transport.connect import connect_routes
 from quorepo.rpc.edge.grpc.transport.grpc_server import GrpcServer
+from quorepo.rpc.edge.health.feature_checks import FeatureChecks
 from quorepo.rpc.edge.http.http_server import metrics_application
 from quorepo.rpc.edge.http.lfs_locking import LfsLocking
 from quorepo.rpc.edge.http.login_route import login_route
@@ -282,10 +283,14 @@ def wire_edge(base: BaseParts, front_count: int) -> Edge:
     webhooks = wire_webhooks(config, base, replica, external, access, content)
 
     maintenance = wire_maintenance(config, base, replica, pools, checks, writes)
+    features = FeatureChecks(
+        running_imports=importing.imports.unfinished,
+        troubled_mirrors=lambda: mirrors.runner.troubled_paths,
+        stuck_webhooks=lambda: webhooks.dispatch.stuck,
+    )
     health = wire_health(
-        config, base, replica, fronts, pools, external, access, checks, importing, mirrors,
-        webhooks, maintenance,
-    )  # fmt: skip
+        config, base, replica, fronts, pools, external, access, checks, maintenance, features
+    )
     connect_gauges(base, replica, pools, maintenance)
 
     api = wire_api(

@@ -14,7 +14,7 @@ from typing import Any
 
 from quorepo.cluster.state.lookups.mirrors import mirrors_of
 from quorepo.rpc.edge.access.guests import Credential
-from quorepo.rpc.edge.access.mirror_records import folder_of
+from quorepo.rpc.edge.access.mirror_records import decoded, folder_of
 from quorepo.rpc.edge.fetch.builds import PackSource, Prepare
 from quorepo.rpc.edge.fetch.fetch_cache import CachedPack, ResponsePack
 from quorepo.rpc.edge.fronts import messages
@@ -27,7 +27,6 @@ from quorepo.rpc.edge.reads.sources import Need
 from quorepo.rpc.edge.request.read_slots import ReadKind, ReadSlots
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Notify
-from quorepo.rpc.features.mirrors.records import Mirror
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.builder.fetch_jobs import Negotiate
 from quorepo.storage.git.protocol.fetch_request import Negotiation
@@ -236,7 +235,7 @@ class NoUpstream:
         if not directory.is_in_use:
             return False
         rows = directory.rows(mirrors_of, directory.resource(path).repository_id)
-        return any(Mirror.of(row).record.inherits for row in rows)
+        return any(decoded(row.record).inherits for row in rows)
 
     async def cache(self, path: str) -> None:
         """Raises NeedsEdge if the repository may have to fetch from an upstream server."""

@@ -28,13 +28,13 @@ from quorepo.rpc.edge.fronts.relay import Relay
 from quorepo.rpc.edge.fronts.remote_parts import NoUpstream
 from quorepo.rpc.edge.http.go_import import asks_for_go_import
 from quorepo.rpc.edge.http.http_server import mark_connection_busy
+from quorepo.rpc.edge.http.smart_http import Pages
 from quorepo.rpc.edge.lfs.tokens import SCHEME, TransferTokens
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.rpc.edge.ssh.commands import FAILED, Session, SshCommands
 from quorepo.rpc.edge.ssh.ssh_client import Streams, pieces
-from quorepo.rpc.features.web.site import Site
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.moments import path_of
 from quorepo.storage.names import AT
@@ -75,7 +75,7 @@ class HttpRouting:
     handover: Handover
     logins: Logins
     relay: Relay
-    site: Site | None
+    site: Pages | None
     sources: NoUpstream
     tokens: TransferTokens
 

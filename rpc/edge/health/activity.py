@@ -14,13 +14,13 @@ from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.common.methods import all_methods
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.health.feature_checks import FeatureChecks, RunningImport
 from quorepo.rpc.edge.members.peer_channels import NoAnswer, PeerChannels
 from quorepo.rpc.edge.reads.query_workers import QueryWorkers
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.rpc.edge.request.usage import WINDOW_S, Usage, busiest, summed
-from quorepo.rpc.features.imports.running import Imports, Operation
 from quorepo.storage.errors import CancelledByAdmin, InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import observation_pb2 as pb
 
@@ -50,7 +50,10 @@ class ProcessActivity:
     """Reports and cancels the requests of one process."""
 
     def __init__(
-        self, guard: Guard, node: NodeSection, imports: Callable[[], Iterable[Operation]] = tuple
+        self,
+        guard: Guard,
+        node: NodeSection,
+        imports: Callable[[], Iterable[RunningImport]] = tuple,
     ) -> None:
         self._guard, self._node, self._imports = guard, node, imports
         methods = all_methods()
@@ -96,13 +99,13 @@ class ProcessActivity:
                 operation.stop(reason)
         return pb.CancelRequestResponse(cancelled=request.cancellable, request=request)
 
-    def _running(self) -> dict[RequestContext, Operation | None]:
+    def _running(self) -> dict[RequestContext, RunningImport | None]:
         """Maps the context of each running request to its import, or to None.
 
         An import outlasts its call, and keeps its context. A context without an action is a
         connection.
         """
-        running: dict[RequestContext, Operation | None] = {
+        running: dict[RequestContext, RunningImport | None] = {
             ctx: None for ctx in self._guard.contexts if ctx.action not in ("", GET_ACTIVITY)
         }
         return running | {each.ctx: each for each in self._imports() if each.ctx}
@@ -110,7 +113,7 @@ class ProcessActivity:
     def _id(self, ctx: RequestContext) -> str:
         return f"{self._node.name}/{ctx.number:x}"
 
-    def _message(self, ctx: RequestContext, operation: Operation | None) -> pb.RunningRequest:
+    def _message(self, ctx: RequestContext, operation: RunningImport | None) -> pb.RunningRequest:
         proposed = ctx.has_proposed if operation is None else operation.proposed
         return pb.RunningRequest(
             id=self._id(ctx),
@@ -137,15 +140,15 @@ class Activity:
 
     def __init__(
         self,
+        features: FeatureChecks,
         fronts: FrontActivity,
         guard: Guard,
-        imports: Imports,
         peers: PeerChannels,
         queries: QueryWorkers,
         states: States,
         node: NodeSection,
     ) -> None:
-        self.own = ProcessActivity(guard, node, imports.unfinished)
+        self.own = ProcessActivity(guard, node, features.running_imports)
         self._fronts = fronts
         self._peers = peers
         self._queries = queries

@@ -27,6 +27,7 @@ from quorepo.internal.v1.access_pb2 import FolderMove
 from quorepo.rpc.config.cluster_config import ClusterSection
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.rpc.edge.health.feature_checks import FeatureChecks
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.readiness import Readiness
@@ -39,7 +40,6 @@ from quorepo.rpc.edge.members.member_views import (
 )
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.reads.states import States
-from quorepo.rpc.features.mirrors.runner import MirrorRunner
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2, tier_pb2
 
@@ -56,7 +56,7 @@ class ClusterStatus:
     def __init__(
         self,
         core: Core,
-        mirror_runner: MirrorRunner,
+        features: FeatureChecks,
         node_reports: NodeReports,
         own_status: OwnStatus,
         peers: PeerChannels,
@@ -67,7 +67,7 @@ class ClusterStatus:
         node: NodeSection,
     ) -> None:
         self._core = core
-        self._mirror_runner = mirror_runner
+        self._features = features
         self._node_reports = node_reports
         self._own_status = own_status
         self._peers = peers
@@ -86,13 +86,15 @@ class ClusterStatus:
 
         They are for their admins, so `take` omits them.
         """
-        return list(dict.fromkeys(self._mirror_runner.troubled_paths))
+        return list(dict.fromkeys(self._features.troubled_mirrors()))
 
     def stuck_webhooks(self) -> list[str]:
-        """Returns the names of the webhooks whose deliveries are stuck and need an admin. The
-        status from `take` omits them, because the cluster page shows it to all readers.
+        """Returns the names of the webhooks whose deliveries are stuck and need an admin.
+
+        They include paths and owners, so they are only for admins of `/`. The status from `take`
+        omits them, because the cluster page shows it to all readers.
         """
-        return self._node_reports.stuck_webhooks()
+        return self._features.stuck_webhooks()
 
     async def stalled_moves(self) -> list[FolderMove]:
         """Returns the folders' moves that have stood still for some minutes. `take` only counts
@@ -137,7 +139,7 @@ class ClusterStatus:
             nodes=sorted(nodes, key=lambda node: node.name),
             groups=[group_message(group) for group in status.groups],
             level=status.cluster_level,
-            troubled_mirrors=len(self._mirror_runner.troubled_paths),
+            troubled_mirrors=len(self._features.troubled_mirrors()),
             stalled_moves=["" for _ in await self.stalled_moves()],
             backup=backup if backup.enabled else None,
             tier=tier if tier.enabled else None,

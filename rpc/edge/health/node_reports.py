@@ -20,11 +20,11 @@ from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.background import BackgroundJob, JobRunner
 from quorepo.rpc.edge.config_watch import ConfigWatch, FsckRules
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.rpc.edge.health.feature_checks import FeatureChecks
 from quorepo.rpc.edge.health.setting_problems import OFFERED_HOST_KEYS
 from quorepo.rpc.edge.health.url_probe import UrlProbe
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.features.webhooks.dispatch import Dispatch
 from quorepo.storage.disk.schedules import overdue_jobs
 from quorepo.storage.processes.external_calls import stalled
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -48,7 +48,7 @@ class NodeReports:
         self,
         core: Core,
         directory: Directory,
-        dispatch: Dispatch,
+        features: FeatureChecks,
         fsck: FsckRules,
         issuer_keys: IssuerKeys,
         jobs: JobRunner,
@@ -61,7 +61,7 @@ class NodeReports:
     ) -> None:
         self._core = core
         self._directory = directory
-        self._dispatch = dispatch
+        self._features = features
         self._fsck = fsck
         self._issuer_keys = issuer_keys
         self._jobs = jobs
@@ -158,15 +158,9 @@ class NodeReports:
 
     def _add_hooks(self, own: cluster_pb2.NodeStatus) -> None:
         """Adds whether webhooks are stuck or callbacks have stopped, without naming them."""
-        if self._dispatch.stuck:
+        if self._features.stuck_webhooks():
             own.stuck_webhooks[:] = ["`quorepo webhook list [PATH]` shows their admins which"]
         own.stopped_callbacks = self._owners.stopped_callbacks
-
-    def stuck_webhooks(self) -> list[str]:
-        """Lists the webhooks whose deliveries are stuck and need an admin. It names paths and
-        owners, so it is only for admins of `/`.
-        """
-        return self._dispatch.stuck
 
     async def nodes_with_file_user(self, user: str) -> list[str]:
         """Returns the reachable nodes whose users file contains `user`. Raises Unavailable.

@@ -11,13 +11,13 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
+from quorepo.rpc.edge.health.feature_checks import FeatureChecks
 from quorepo.rpc.edge.maintenance.derivation import Derivation
 from quorepo.rpc.edge.maintenance.pack_switch import PackSwitch
 from quorepo.rpc.edge.members.member_views import condition_message
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.slots import PushSlots
-from quorepo.rpc.features.imports.running import Imports
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.worker_pool import WorkerPool
 from quorepo.v1 import cluster_pb2
@@ -33,8 +33,8 @@ class OwnStatus:
         core: Core,
         derivation: Derivation,
         directory: Directory,
+        features: FeatureChecks,
         fetch_cache: FetchCache,
-        imports: Imports,
         pack_switch: PackSwitch,
         push_slots: PushSlots,
         stale_reads: StaleReads,
@@ -44,8 +44,8 @@ class OwnStatus:
         self._core = core
         self._derivation = derivation
         self._directory = directory
+        self._features = features
         self._fetch_cache = fetch_cache
-        self._imports = imports
         self._pack_switch = pack_switch
         self._push_slots = push_slots
         self._stale_reads = stale_reads
@@ -114,7 +114,7 @@ class OwnStatus:
             pushes_running=self._push_slots.running,
             pushes_waiting=self._push_slots.waiting,
             packs_to_derive=self._derivation.waiting,
-            imports_running=self._imports.running,
+            imports_running=len(self._features.running_imports()),
             imports_running_max=self._config.imports.concurrent_max,
             state_age_ms=self._stale_reads.age_ms,
             access_age_ms=self._directory.age_ms,

@@ -93,6 +93,9 @@ class Pages(Protocol):
     async def serve(self, request: web.Request) -> web.StreamResponse | None:
         """Serves a web page. Returns None if the request names no page."""
 
+    def repository_of(self, request: web.Request) -> str:
+        """Returns the repository's path in a URL that matches `pattern`. Raises InvalidArgument."""
+
 
 @dataclasses.dataclass(eq=False, repr=False)
 class SmartHttp:

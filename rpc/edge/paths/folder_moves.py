@@ -47,6 +47,7 @@ from quorepo.rpc.edge.access.path_limits import listed_rule, may_change
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import Overtaken
+from quorepo.rpc.edge.events.event_cursors import newest_cursor
 from quorepo.rpc.edge.paths.review import Effects, PathReviews, bounded
 from quorepo.rpc.edge.paths.settings import (
     GRANT,
@@ -66,7 +67,6 @@ from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.reservations import Reservation
-from quorepo.rpc.features.webhooks.pages import Pages
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -124,7 +124,6 @@ class FolderMoves:
     core: Core
     directory: Directory
     guard: Guard
-    pages: Pages
     quotas: Quotas
     reads: Reads
     repositories: Repositories
@@ -615,7 +614,7 @@ class FolderMoves:
             raise _Outdated from error
 
     async def _event_cursor(self) -> bytes:
-        return (await self.pages.stream()).cursor.packed()
+        return (await newest_cursor(self.reads.states)).packed()
 
     async def _view(self, row: PathRow) -> RepositoryView | None:
         view = await self.reads.find(row.path, consistency="local")

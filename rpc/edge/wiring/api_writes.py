@@ -148,7 +148,6 @@ def _update_calls(
         core=base.core,
         directory=replica.directory,
         guard=access.guard,
-        pages=webhooks.pages,
         quotas=checks.quotas,
         reads=replica.reads,
         repositories=writes.repositories,

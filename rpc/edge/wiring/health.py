@@ -8,6 +8,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.fronts.pool import Fronts
 from quorepo.rpc.edge.health.activity import Activity
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
+from quorepo.rpc.edge.health.feature_checks import FeatureChecks
 from quorepo.rpc.edge.health.health_watch import HealthWatch
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
@@ -20,7 +21,6 @@ from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.checks import CheckParts
 from quorepo.rpc.edge.wiring.external import ExternalParts
 from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
-from quorepo.rpc.edge.wiring.outbound import ImportParts, MirrorParts, WebhookParts
 from quorepo.rpc.edge.wiring.pools import PoolParts
 from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.memory import waiting_jobs
@@ -50,10 +50,8 @@ def wire_health(
     external: ExternalParts,
     access: AccessParts,
     checks: CheckParts,
-    importing: ImportParts,
-    mirrors: MirrorParts,
-    webhooks: WebhookParts,
     maintenance: MaintenanceParts,
+    features: FeatureChecks,
 ) -> HealthParts:
     """Builds the components that report status, health and readiness, and change the membership.
 
@@ -63,14 +61,14 @@ def wire_health(
     members = Members(base.core, replica.reads)
     url_probe = UrlProbe(config)
     node_reports = _node_reports(
-        config, base, replica, pools, external, checks, webhooks, url_probe
+        config, base, replica, pools, external, checks, features, url_probe
     )
     own_status = OwnStatus(
         core=base.core,
         derivation=maintenance.derivation,
         directory=replica.directory,
+        features=features,
         fetch_cache=replica.fetch_cache,
-        imports=importing.imports,
         pack_switch=maintenance.pack_switch,
         push_slots=pools.push_slots,
         stale_reads=replica.stale_reads,
@@ -90,7 +88,7 @@ def wire_health(
     )
     cluster_status = ClusterStatus(
         core=base.core,
-        mirror_runner=mirrors.runner,
+        features=features,
         node_reports=node_reports,
         own_status=own_status,
         peers=peers,
@@ -101,9 +99,9 @@ def wire_health(
         node=config.node,
     )
     activity = Activity(
+        features=features,
         fronts=fronts,
         guard=access.guard,
-        imports=importing.imports,
         peers=peers,
         queries=pools.queries,
         states=replica.states,
@@ -132,13 +130,13 @@ def _node_reports(
     pools: PoolParts,
     external: ExternalParts,
     checks: CheckParts,
-    webhooks: WebhookParts,
+    features: FeatureChecks,
     url_probe: UrlProbe,
 ) -> NodeReports:
     node_reports = NodeReports(
         core=base.core,
         directory=replica.directory,
-        dispatch=webhooks.dispatch,
+        features=features,
         fsck=checks.fsck,
         issuer_keys=external.issuer_keys,
         jobs=base.job_runner,

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 from msgspec import DecodeError
 
 from quorepo.rpc.config.sections import ImportsSection
+from quorepo.rpc.edge.outbound_urls import check_url
 from quorepo.rpc.features.imports.source_messages import (
     AnyReport,
     FailureReport,
@@ -37,7 +38,6 @@ from quorepo.storage.workers.job_frames import encode, framed
 
 log = logging.getLogger(__name__)
 
-_URL_CHARACTERS_MAX = 2048
 _AUTHORIZATION_CHARACTERS_MAX = 4096
 _LINES_KEPT = 20
 _CHARACTERS_SHOWN = 500
@@ -132,27 +132,6 @@ class Source:
             raise InvalidArgument("authorization is too long or not ASCII")
         if value and not value.isprintable():
             raise InvalidArgument("authorization has a character that is not allowed in a header")
-
-
-def check_url(url: str, instead_of_password: str) -> None:
-    """Raises InvalidArgument unless this is an HTTP(S) URL without user, password or query."""
-    if len(url) > _URL_CHARACTERS_MAX or not url.isascii():
-        raise InvalidArgument(f"url must be at most {_URL_CHARACTERS_MAX} ASCII characters")
-    try:
-        parts = urlsplit(url)
-        _port = parts.port
-    except ValueError:  # which may quote a password
-        why = "it seems to hold a password" if "@" in url else "its host or its port is wrong"
-        advice = instead_of_password if "@" in url else ""
-        raise InvalidArgument(f"url can't be read: {why}", next_step=advice) from None
-    if not url.isprintable() or " " in url or "\\" in url:
-        raise InvalidArgument("url has a character that is not allowed in a URL")
-    if parts.scheme not in ("https", "http") or not parts.hostname:
-        raise InvalidArgument("url must begin with https:// or http:// and a host")
-    if parts.username is not None or parts.password is not None:
-        raise InvalidArgument("url holds a user or a password", next_step=instead_of_password)
-    if parts.query or parts.fragment:
-        raise InvalidArgument("url must not have a query or a fragment")
 
 
 async def fetch(

@@ -143,7 +143,6 @@ class Imports:
         self._config = imports_config
         self._prefix = f"{node.name}/{os.urandom(4).hex()}/"
         self._operations: dict[str, Operation] = {}  # the oldest first
-        self.running = 0
 
     async def close(self) -> None:
         """Cancels all running imports. One whose Raft entry is proposed may still succeed."""
@@ -414,8 +413,7 @@ class Imports:
         self._count()
 
     def _count(self) -> None:
-        self.running = sum(not o.is_finished for o in self._operations.values())
-        self._metrics.imports_running.set(self.running)
+        self._metrics.imports_running.set(len(self.unfinished()))
 
     def _forget(self) -> None:
         """Drops the imports that ended long ago, and the oldest ended ones if too many are kept."""

@@ -32,12 +32,13 @@ from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.grpc.services.access.access_service import AccessCalls
 from quorepo.rpc.edge.grpc.services.access.removal_warnings import Loss
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey, page_size
+from quorepo.rpc.edge.outbound_urls import check_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.rights import EVERYTHING, Resource
 from quorepo.rpc.edge.writes.commit_names import CommitNames
-from quorepo.rpc.features.imports.fetching import Source, check_url
+from quorepo.rpc.features.imports.fetching import Source
 from quorepo.rpc.features.mirrors.authorizer import MirrorAuthorizer
 from quorepo.rpc.features.mirrors.forge_sessions import VERDICT_S
 from quorepo.rpc.features.mirrors.pulling import PullRuns

@@ -17,10 +17,10 @@ from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.grpc.services.access.access_service import AccessCalls
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey, page_size
+from quorepo.rpc.edge.outbound_urls import check_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import parse_request_id
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.rpc.features.imports.fetching import check_url
 from quorepo.rpc.features.webhooks.deliverer import Deliverer, delivery_of
 from quorepo.rpc.features.webhooks.mistakes import WebhookWarnings
 from quorepo.rpc.features.webhooks.pages import Pages, PendingDelivery

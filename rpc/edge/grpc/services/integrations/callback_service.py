@@ -16,9 +16,9 @@ from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.grpc.services.access.access_service import AccessCalls
 from quorepo.rpc.edge.grpc.services.access.removal_warnings import Loss
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey, page_size
+from quorepo.rpc.edge.outbound_urls import check_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.rpc.features.imports.fetching import check_url
 from quorepo.storage.errors import InvalidArgument, PermissionDenied
 from quorepo.v1 import access_pb2, callback_pb2, callback_pb2_grpc
 
