@@ -76,7 +76,7 @@ class EdgeStop:
 
         async def stop_api() -> None:
             await self.grpc.stop(_GRPC_GRACE_S)
-            await self.edge.importing.imports.close()
+            await self.edge.imports.running.close()
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self.http.cleanup())

@@ -51,7 +51,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     users = load_users(config.auth.tokens_file)
     base = wire_base(config, core, users, fail, Changes(arguments.changes_fd), CACHE_FRACTION)
     front = wire_front(base, joined, arguments.fronts)
-    jobs, tls, ssh = [*front.vital_jobs(), *front.jobs()], None, None
+    jobs, tls, ssh = [*front.vital_jobs(), *front.parts.read_jobs()], None, None
     if config.http.tls is not None:
         tls = SwitchingContext(ssl.PROTOCOL_TLS_SERVER)  # the edge sends the credentials
     if config.listen.ssh is not None:
@@ -59,7 +59,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
         ssh = front.ssh_server(config.listen.ssh, host_keys)
     http = await start_server(front.git_application(runtime_dir), None)
     servers = FrontServers(
-        joined.handover, http, tls, ssh, base.stopping, base.tasks, front.access.traces
+        joined.handover, http, tls, ssh, base.stopping, base.tasks, front.parts.access.traces
     )
     async with base.job_runner.running(jobs):
         servers.start()

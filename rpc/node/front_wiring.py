@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.fronts import messages
@@ -27,8 +26,7 @@ from quorepo.rpc.edge.grpc.calls.interceptor import Methods
 from quorepo.rpc.edge.grpc.transport.connect import connect_routes
 from quorepo.rpc.edge.health.activity import ProcessActivity
 from quorepo.rpc.edge.reads.pack_readers import Readers
-from quorepo.rpc.edge.request.read_slots import ReadSlots
-from quorepo.rpc.edge.wiring.access import AccessParts, wire_access
+from quorepo.rpc.edge.wiring.access import wire_access
 from quorepo.rpc.edge.wiring.api import (
     content_services,
     ref_service,
@@ -42,18 +40,9 @@ from quorepo.rpc.edge.wiring.http_handlers import (
     lfs_handlers,
     smart_http_handlers,
 )
-from quorepo.rpc.edge.wiring.read_path import (
-    ContentParts,
-    FetchParts,
-    LfsParts,
-    read_jobs,
-    vital_read_jobs,
-    wire_content,
-    wire_fetch,
-    wire_lfs,
-)
+from quorepo.rpc.edge.wiring.read_path import ReadParts, wire_content, wire_fetch, wire_lfs
 from quorepo.rpc.edge.wiring.ssh_handlers import new_ssh_server, ssh_handlers
-from quorepo.rpc.features.web.wiring import web_site
+from quorepo.rpc.features.web.wiring import wire_site
 from quorepo.storage.workers.shares import Shares
 
 if TYPE_CHECKING:  # `new_ssh_server` loads it
@@ -66,40 +55,29 @@ CACHE_FRACTION = 0.25  # of the edge's sizes of memory caches
 class Front:
     """Holds all components of a front, and creates its servers."""
 
-    config: NodeConfig
-    base: BaseParts
-    replica: ReplicaParts
-    access: AccessParts
-    content: ContentParts
-    fetch: FetchParts
-    lfs: LfsParts
+    parts: ReadParts
     handover: Handover
     sources: NoUpstream
-    read_slots: ReadSlots
     methods: Methods
     ssh_routing: SshRouting
     handlers: Handlers  # of the edge's calls
 
-    def jobs(self) -> list[BackgroundJob]:
-        """Returns the front's background jobs, except those without which no request is served."""
-        return read_jobs(self.base, self.replica, self.fetch)
-
     def vital_jobs(self) -> list[BackgroundJob]:
         """Returns the front's essential background jobs, without which it may serve no request."""
-        return vital_read_jobs(self.replica, self.access, self._has_tier)
+        return self.parts.vital_read_jobs(self._has_tier)
 
     async def _has_tier(self) -> bool:
-        return self.replica.loads.is_on  # the edge's report sets it
+        return self.parts.replica.loads.is_on  # the edge's report sets it
 
     def git_application(self, runtime_dir: Path) -> web.Application:
         """Creates the HTTP application that serves reads, and relays other requests to the edge."""
-        config, base, replica, access = self.config, self.base, self.replica, self.access
-        site = web_site(config, base, replica, access, self.content, self.lfs, self.read_slots, [])
-        git = smart_http_handlers(config, base, replica, access, self.fetch, site, pushes=None)
-        lfs = lfs_handlers(config, base, replica, access, self.lfs)
-        application = http_application(config, base, [])
+        parts, access = self.parts, self.parts.access
+        site = wire_site(parts, [])
+        git = smart_http_handlers(parts, site, pushes=None)
+        lfs = lfs_handlers(parts)
+        application = http_application(parts, [])
 
-        relay = Relay(runtime_dir, base.metrics)
+        relay = Relay(runtime_dir, parts.base.metrics)
         routes = []
         if site is not None:
             site.relay = relay.serve
@@ -107,7 +85,7 @@ class Front:
             application.on_response_prepare.append(site.on_prepare)
         routes += git.read_routes()
         routes += [route for route in lfs.routes() if route.method == "GET"]
-        routes += connect_routes(self.methods if config.api.over_http else None)
+        routes += connect_routes(self.methods if parts.config.api.over_http else None)
 
         routing = HttpRouting(
             access.cookies,
@@ -123,9 +101,7 @@ class Front:
 
     def ssh_server(self, address: str, host_keys: list[bytes]) -> SshServer:
         """Creates the SSH server for connections that the edge hands over. Raises ConfigError."""
-        return new_ssh_server(
-            self.config, self.base, self.access, self.ssh_routing.serve, address, host_keys
-        )
+        return new_ssh_server(self.parts, self.ssh_routing.serve, address, host_keys)
 
 
 def wire_front(base: BaseParts, joined: EdgeConnection, front_count: int) -> Front:
@@ -147,31 +123,18 @@ def wire_front(base: BaseParts, joined: EdgeConnection, front_count: int) -> Fro
     fetch = wire_fetch(config, base, replica, access, content, builds, front_count)
     transfer_slots = RemoteTransferSlots(link, base.metrics)
     lfs = wire_lfs(config, base, replica, access, content, transfer_slots, write_parts=None)
+    parts = ReadParts(config, base, replica, access, content, fetch, lfs)
 
     calls = share_request_limits(config, joined.counts, front_count)
-    methods = _read_methods(config, base, replica, access, content, lfs, calls)
-    ssh_commands = ssh_handlers(config, base, replica, access, content, fetch, lfs, pushes=None)
+    methods = _read_methods(parts, calls)
+    ssh_commands = ssh_handlers(parts, pushes=None)
     ssh_routing = SshRouting(ssh_commands, joined.handover, link, sources)
     handlers: Handlers = {
-        **_front_calls(config, base, replica, access, link, refusals).handlers,
+        **_front_calls(parts, link, refusals).handlers,
         **ForwardedCalls(access.logins, methods).handlers,
         messages.ChannelData: ssh_routing.write,
     }
-    return Front(
-        config=config,
-        base=base,
-        replica=replica,
-        access=access,
-        content=content,
-        fetch=fetch,
-        lfs=lfs,
-        handover=joined.handover,
-        sources=sources,
-        read_slots=read_slots,
-        methods=methods,
-        ssh_routing=ssh_routing,
-        handlers=handlers,
-    )
+    return Front(parts, joined.handover, sources, methods, ssh_routing, handlers)
 
 
 def _front_logins(base: BaseParts, replica: ReplicaParts, link: Link) -> Logins:
@@ -183,42 +146,25 @@ def _front_logins(base: BaseParts, replica: ReplicaParts, link: Link) -> Logins:
     return logins
 
 
-def _read_methods(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    lfs: LfsParts,
-    calls: Shares,
-) -> Methods:
+def _read_methods(parts: ReadParts, calls: Shares) -> Methods:
     services = [
-        *content_services(config, base, replica, access, content, lfs),
-        ref_service(config, base, replica, access, content, write_parts=None),
-        repository_service(config, replica, access, content, write_calls=[]),
+        *content_services(parts),
+        ref_service(parts, write_parts=None),
+        repository_service(parts, write_calls=[]),
     ]
-    return wrapped_methods(
-        config, base, replica, access, services, calls, push_slots=None, retries=None
-    )
+    return wrapped_methods(parts, services, calls, push_slots=None, retries=None)
 
 
-def _front_calls(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    link: Link,
-    refusals: ForwardedRefusals,
-) -> FrontCalls:
+def _front_calls(parts: ReadParts, link: Link, refusals: ForwardedRefusals) -> FrontCalls:
     return FrontCalls(
         link=link,
-        activity=ProcessActivity(access.guard, config.node),
-        logins=access.logins,
-        readers=Readers(replica.states, access.guard.contexts),
-        reads=replica.reads,
+        activity=ProcessActivity(parts.access.guard, parts.config.node),
+        logins=parts.access.logins,
+        readers=Readers(parts.replica.states, parts.access.guard.contexts),
+        reads=parts.replica.reads,
         refusals=refusals,
-        shedding=base.shedding,
-        stale_reads=replica.stale_reads,
-        trail=access.trail,
-        metrics=base.metrics,
+        shedding=parts.base.shedding,
+        stale_reads=parts.replica.stale_reads,
+        trail=parts.access.trail,
+        metrics=parts.base.metrics,
     )

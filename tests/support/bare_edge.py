@@ -18,7 +18,8 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity, Proof, Resource
 from quorepo.rpc.edge.wiring.base import wire_base
-from quorepo.rpc.node.edge_wiring import wire_edge
+from quorepo.rpc.edge.wiring.edge import wire_edge
+from quorepo.rpc.node.edge_wiring import with_features
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.workers.jobs import JobContext
 from quorepo.v1.rule_pb2 import Rule
@@ -164,7 +165,7 @@ async def bare_edge(folder):
     config = edge_config(folder / "data")
     core = LaggingCore(config.node.data_dir)
     base = wire_base(config, core, FileUsers({"admin": TOKEN}), mock.Mock(), None)
-    edge = wire_edge(base, front_count=0)
+    edge = with_features(wire_edge(base, front_count=0))
     edge.replica.fetch_files.clear()
 
     async with contextlib.AsyncExitStack() as stack:

@@ -35,7 +35,7 @@ def _front_of(edge, joined):
     )
     front = wire_front(base, joined, edge.fronts.count)
     # A test may patch the edge's method later.
-    front.replica.directory.now_ms = lambda: edge.replica.directory.now_ms()
+    front.parts.replica.directory.now_ms = lambda: edge.replica.directory.now_ms()
     return front
 
 
@@ -46,14 +46,14 @@ async def _no_figures(_asked, _call):
 async def _run_front(edge, runtime_dir):
     joined = await join_edge(runtime_dir)
     front = _front_of(edge, joined)
-    base = front.base
+    base = front.parts.base
     async with contextlib.AsyncExitStack() as stack:
         channel = stack.enter_context(joined.handover.channel)
         stack.callback(asyncio.get_running_loop().remove_reader, channel.fileno())
-        stack.callback(front.replica.states.close)
-        stack.callback(front.replica.directory.close)
-        if front.access.traces is not None:
-            stack.push_async_callback(front.access.traces.close)
+        stack.callback(front.parts.replica.states.close)
+        stack.callback(front.parts.replica.directory.close)
+        if front.parts.access.traces is not None:
+            stack.push_async_callback(front.parts.access.traces.close)
         await stack.enter_async_context(base.job_runner.running(front.vital_jobs()))
         http = await start_server(front.git_application(runtime_dir), None)
         stack.push_async_callback(http.cleanup)

@@ -17,9 +17,7 @@ from quorepo.rpc.edge.grpc.transport.grpc_server import add_service
 from quorepo.rpc.edge.request.node_counts import NodeCalls, NodeCounts
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.uploads import BodyMemory
-from quorepo.rpc.edge.wiring.access import AccessParts
-from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
-from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
+from quorepo.rpc.edge.wiring.read_path import ReadParts
 from quorepo.storage.workers.shares import Shares
 
 
@@ -35,10 +33,7 @@ def share_request_limits(config: NodeConfig, counts: NodeCounts, front_count: in
 
 
 def wrapped_methods(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
+    parts: ReadParts,
     services: list[object],
     calls: Shares,
     *,
@@ -51,104 +46,86 @@ def wrapped_methods(
     Only writes need the keyword arguments.
     """
     methods = Methods(
-        auditor=access.auditor,
+        auditor=parts.access.auditor,
         calls=calls,
-        cookies=access.cookies,
-        directory=replica.directory,
-        guard=access.guard,
-        logins=access.logins,
+        cookies=parts.access.cookies,
+        directory=parts.replica.directory,
+        guard=parts.access.guard,
+        logins=parts.access.logins,
         push_slots=push_slots,
-        states=replica.states,
-        refused_logins=access.refused_logins,
+        states=parts.replica.states,
+        refused_logins=parts.access.refused_logins,
         retries=retries,
-        failures=base.failures,
-        stopping=base.stopping,
-        metrics=base.metrics,
-        api=config.api,
-        config=config,
+        failures=parts.base.failures,
+        stopping=parts.base.stopping,
+        metrics=parts.base.metrics,
+        api=parts.config.api,
+        config=parts.config,
     )
     for service in services:
         add_service(service, methods)
     return methods
 
 
-def content_services(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    lfs: LfsParts,
-) -> list[object]:
+def content_services(parts: ReadParts) -> list[object]:
     """Returns the services for commits, blobs, diffs and LFS."""
+    config, access, content = parts.config, parts.access, parts.content
     return [
         CommitService(content.foreign, access.guard, content.history, content.views, config.api),
         BlobService(
             blob_chunks=content.blob_chunks,
             guard=access.guard,
             history=content.history,
-            lfs_files=lfs.files,
-            reads=replica.reads,
+            lfs_files=parts.lfs.files,
+            reads=parts.replica.reads,
             views=content.views,
             api=config.api,
         ),
         DiffService(content.foreign, access.guard, content.history, content.views, config.api),
         LfsService(
             guard=access.guard,
-            lfs_files=lfs.files,
-            lfs_locks=lfs.locks,
-            states=replica.states,
+            lfs_files=parts.lfs.files,
+            lfs_locks=parts.lfs.locks,
+            states=parts.replica.states,
             views=content.views,
-            metrics=base.metrics,
+            metrics=parts.base.metrics,
             api=config.api,
             limits=config.limits,
         ),
     ]
 
 
-def ref_service(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    write_parts: RefWriteParts | None,
-) -> RefService:
+def ref_service(parts: ReadParts, write_parts: RefWriteParts | None) -> RefService:
     """Returns the service for refs. Without `write_parts`, as in a front, it only reads."""
     ref_log = RefLog(
-        guard=access.guard,
-        history=content.history,
-        states=replica.states,
-        views=content.views,
-        visible_refs=access.visible_refs,
-        api=config.api,
-        limits=config.limits,
+        guard=parts.access.guard,
+        history=parts.content.history,
+        states=parts.replica.states,
+        views=parts.content.views,
+        visible_refs=parts.access.visible_refs,
+        api=parts.config.api,
+        limits=parts.config.limits,
     )
     return RefService(
-        core=base.core,
-        foreign=content.foreign,
-        fork_walks=content.fork_walks,
-        guard=access.guard,
-        history=content.history,
-        reads=replica.reads,
+        core=parts.base.core,
+        foreign=parts.content.foreign,
+        fork_walks=parts.content.fork_walks,
+        guard=parts.access.guard,
+        history=parts.content.history,
+        reads=parts.replica.reads,
         ref_log=ref_log,
         write_parts=write_parts,
-        views=content.views,
-        visible_refs=access.visible_refs,
-        origins=base.origins,
-        api=config.api,
-        limits=config.limits,
+        views=parts.content.views,
+        visible_refs=parts.access.visible_refs,
+        origins=parts.base.origins,
+        api=parts.config.api,
+        limits=parts.config.limits,
     )
 
 
-def repository_service(
-    config: NodeConfig,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    write_calls: list[object],
-) -> RepositoryService:
+def repository_service(parts: ReadParts, write_calls: list[object]) -> RepositoryService:
     """Returns the service for repositories. Without `write_calls`, as in a front, it only reads."""
+    config, replica, access, content = parts.config, parts.replica, parts.access, parts.content
     queries = QueryCalls(
         guard=access.guard,
         reads=replica.reads,

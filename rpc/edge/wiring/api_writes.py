@@ -1,6 +1,5 @@
 """Builds the API's handlers that change refs and repositories. Only the edge has them."""
 
-from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.grpc.services.operations.merge_calls import MergeCalls
 from quorepo.rpc.edge.grpc.services.operations.operation_service import OperationService
 from quorepo.rpc.edge.grpc.services.operations.operation_steps import OperationSteps
@@ -15,246 +14,178 @@ from quorepo.rpc.edge.grpc.services.repositories.repository_purge import Reposit
 from quorepo.rpc.edge.grpc.services.repositories.repository_updates import UpdateCalls
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.paths.folder_moves import FolderMoves
-from quorepo.rpc.edge.wiring.access import AccessParts
-from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
-from quorepo.rpc.edge.wiring.checks import CheckParts, PolicyParts
-from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
-from quorepo.rpc.edge.wiring.outbound import WebhookParts
-from quorepo.rpc.edge.wiring.pools import PoolParts
-from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
-from quorepo.rpc.edge.wiring.write_path import CreationParts, WriteParts
+from quorepo.rpc.edge.wiring.edge import EdgeParts
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.rpc.edge.writes.unattended_forks import UnattendedForks
 
 
-def ref_write_parts(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    checks: CheckParts,
-    writes: WriteParts,
-) -> RefWriteParts:
+def ref_write_parts(edge: EdgeParts) -> RefWriteParts:
     """Builds the components with which the API's RefService changes refs and HEAD."""
     ref_restores = RefRestores(
-        guard=access.guard,
-        reads=replica.reads,
-        entry_limit=writes.entry_limit,
-        transactions=writes.transactions,
-        views=content.views,
-        visible_refs=access.visible_refs,
-        origins=base.origins,
-        limits=config.limits,
+        guard=edge.access.guard,
+        reads=edge.replica.reads,
+        entry_limit=edge.writes.entry_limit,
+        transactions=edge.writes.transactions,
+        views=edge.content.views,
+        visible_refs=edge.access.visible_refs,
+        origins=edge.base.origins,
+        limits=edge.config.limits,
     )
     ref_updates = RefUpdates(
-        fork_walks=content.fork_walks,
-        guard=access.guard,
-        reads=replica.reads,
-        retries=writes.retries,
-        entry_limit=writes.entry_limit,
-        transactions=writes.transactions,
-        visible_refs=access.visible_refs,
-        origins=base.origins,
-        metrics=base.metrics,
-        config=config,
-        limits=config.limits,
-        workers_config=config.workers,
+        fork_walks=edge.content.fork_walks,
+        guard=edge.access.guard,
+        reads=edge.replica.reads,
+        retries=edge.writes.retries,
+        entry_limit=edge.writes.entry_limit,
+        transactions=edge.writes.transactions,
+        visible_refs=edge.access.visible_refs,
+        origins=edge.base.origins,
+        metrics=edge.base.metrics,
+        config=edge.config,
+        limits=edge.config.limits,
+        workers_config=edge.config.workers,
     )
     return RefWriteParts(
-        entry_limit=writes.entry_limit,
-        lfs_checker=checks.lfs_checker,
+        entry_limit=edge.writes.entry_limit,
+        lfs_checker=edge.checks.lfs_checker,
         ref_restores=ref_restores,
         ref_updates=ref_updates,
-        repository_rules=checks.repository_rules,
-        transactions=writes.transactions,
+        repository_rules=edge.checks.repository_rules,
+        transactions=edge.writes.transactions,
     )
 
 
-def repository_write_calls(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    pools: PoolParts,
-    access: AccessParts,
-    content: ContentParts,
-    policy: PolicyParts,
-    checks: CheckParts,
-    writes: WriteParts,
-    creation: CreationParts,
-    webhooks: WebhookParts,
-    maintenance: MaintenanceParts,
-) -> list[object]:
+def repository_write_calls(edge: EdgeParts) -> list[object]:
     """Returns the handlers of the calls of `RepositoryService` that change something."""
+    config, base, replica, access = edge.config, edge.base, edge.replica, edge.access
     purges = RepositoryPurges(
-        maintenance.purge_entries, access.guard, replica.reads, base.origins, config.backup
+        edge.maintenance.purge_entries, access.guard, replica.reads, base.origins, config.backup
     )
     return [
-        _creation_calls(config, base, replica, access, content, policy, checks, writes, creation),
-        _update_calls(base, replica, access, content, policy, checks, writes, webhooks),
-        _deletion_calls(base, replica, access, content, policy, checks, writes, creation, purges),
-        _maintenance_calls(config, base, replica, pools, access, writes, maintenance, purges),
+        _creation_calls(edge),
+        _update_calls(edge),
+        _deletion_calls(edge, purges),
+        _maintenance_calls(edge, purges),
     ]
 
 
-def _creation_calls(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    policy: PolicyParts,
-    checks: CheckParts,
-    writes: WriteParts,
-    creation: CreationParts,
-) -> CreationCalls:
+def _creation_calls(edge: EdgeParts) -> CreationCalls:
     return CreationCalls(
-        access_changes=access.access_changes,
-        commit_names=checks.commit_names,
-        expiries=creation.expiries,
-        fork_space=creation.fork_space,
-        large_entries=writes.large_entries,
-        folder_targets=policy.folder_targets,
-        guard=access.guard,
-        minter=policy.minter,
-        reads=replica.reads,
-        retries=writes.retries,
-        repositories=writes.repositories,
-        repository_rules=checks.repository_rules,
-        restrictions=policy.restrictions,
-        path_warnings=policy.path_warnings,
-        separate_forks=creation.separate_forks,
-        views=content.views,
-        visible_refs=access.visible_refs,
-        tasks=base.tasks,
-        unattended_forks=UnattendedForks(base.tasks),
-        origins=base.origins,
-        limits=config.limits,
+        access_changes=edge.access.access_changes,
+        commit_names=edge.checks.commit_names,
+        expiries=edge.creation.expiries,
+        fork_space=edge.creation.fork_space,
+        large_entries=edge.writes.large_entries,
+        folder_targets=edge.policy.folder_targets,
+        guard=edge.access.guard,
+        minter=edge.policy.minter,
+        reads=edge.replica.reads,
+        retries=edge.writes.retries,
+        repositories=edge.writes.repositories,
+        repository_rules=edge.checks.repository_rules,
+        restrictions=edge.policy.restrictions,
+        path_warnings=edge.policy.path_warnings,
+        separate_forks=edge.creation.separate_forks,
+        views=edge.content.views,
+        visible_refs=edge.access.visible_refs,
+        tasks=edge.base.tasks,
+        unattended_forks=UnattendedForks(edge.base.tasks),
+        origins=edge.base.origins,
+        limits=edge.config.limits,
     )
 
 
-def _update_calls(
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    policy: PolicyParts,
-    checks: CheckParts,
-    writes: WriteParts,
-    webhooks: WebhookParts,
-) -> UpdateCalls:
+def _update_calls(edge: EdgeParts) -> UpdateCalls:
     folder_moves = FolderMoves(
-        access_changes=access.access_changes,
-        core=base.core,
-        directory=replica.directory,
-        guard=access.guard,
-        quotas=checks.quotas,
-        reads=replica.reads,
-        repositories=writes.repositories,
-        repository_rules=checks.repository_rules,
-        reviews=policy.path_reviews,
+        access_changes=edge.access.access_changes,
+        core=edge.base.core,
+        directory=edge.replica.directory,
+        guard=edge.access.guard,
+        quotas=edge.checks.quotas,
+        reads=edge.replica.reads,
+        repositories=edge.writes.repositories,
+        repository_rules=edge.checks.repository_rules,
+        reviews=edge.policy.path_reviews,
     )
     return UpdateCalls(
-        access_changes=access.access_changes,
-        core=base.core,
+        access_changes=edge.access.access_changes,
+        core=edge.base.core,
         folder_moves=folder_moves,
-        path_reviews=policy.path_reviews,
-        folder_targets=policy.folder_targets,
-        guard=access.guard,
-        quotas=checks.quotas,
-        reads=replica.reads,
-        retries=writes.retries,
-        repositories=writes.repositories,
-        repository_rules=checks.repository_rules,
-        restrictions=policy.restrictions,
-        path_warnings=policy.path_warnings,
-        views=content.views,
-        visible_repositories=access.visible_repositories,
-        origins=base.origins,
+        path_reviews=edge.policy.path_reviews,
+        folder_targets=edge.policy.folder_targets,
+        guard=edge.access.guard,
+        quotas=edge.checks.quotas,
+        reads=edge.replica.reads,
+        retries=edge.writes.retries,
+        repositories=edge.writes.repositories,
+        repository_rules=edge.checks.repository_rules,
+        restrictions=edge.policy.restrictions,
+        path_warnings=edge.policy.path_warnings,
+        views=edge.content.views,
+        visible_repositories=edge.access.visible_repositories,
+        origins=edge.base.origins,
     )
 
 
-def _deletion_calls(
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    policy: PolicyParts,
-    checks: CheckParts,
-    writes: WriteParts,
-    creation: CreationParts,
-    purges: RepositoryPurges,
-) -> DeletionCalls:
+def _deletion_calls(edge: EdgeParts, purges: RepositoryPurges) -> DeletionCalls:
     return DeletionCalls(
-        expiries=creation.expiries,
-        guard=access.guard,
-        path_reviews=policy.path_reviews,
+        expiries=edge.creation.expiries,
+        guard=edge.access.guard,
+        path_reviews=edge.policy.path_reviews,
         purges=purges,
-        reads=replica.reads,
-        retries=writes.retries,
-        repositories=writes.repositories,
-        repository_rules=checks.repository_rules,
-        restrictions=policy.restrictions,
-        path_warnings=policy.path_warnings,
-        views=content.views,
-        visible_repositories=access.visible_repositories,
-        origins=base.origins,
+        reads=edge.replica.reads,
+        retries=edge.writes.retries,
+        repositories=edge.writes.repositories,
+        repository_rules=edge.checks.repository_rules,
+        restrictions=edge.policy.restrictions,
+        path_warnings=edge.policy.path_warnings,
+        views=edge.content.views,
+        visible_repositories=edge.access.visible_repositories,
+        origins=edge.base.origins,
     )
 
 
-def _maintenance_calls(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    pools: PoolParts,
-    access: AccessParts,
-    writes: WriteParts,
-    maintenance: MaintenanceParts,
-    purges: RepositoryPurges,
-) -> MaintenanceCalls:
+def _maintenance_calls(edge: EdgeParts, purges: RepositoryPurges) -> MaintenanceCalls:
     erasures = RepositoryErasures(
-        core=base.core,
+        core=edge.base.core,
         purges=purges,
-        reads=replica.reads,
-        retries=writes.retries,
-        maintenance=maintenance.consolidation,
-        workers=pools.workers,
-        clock=base.clock,
-        limits=config.limits,
+        reads=edge.replica.reads,
+        retries=edge.writes.retries,
+        maintenance=edge.maintenance.consolidation,
+        workers=edge.pools.workers,
+        clock=edge.base.clock,
+        limits=edge.config.limits,
     )
     return MaintenanceCalls(
-        guard=access.guard,
+        guard=edge.access.guard,
         erasures=erasures,
-        reads=replica.reads,
-        retries=writes.retries,
-        maintenance=maintenance.consolidation,
-        tasks=base.tasks,
-        origins=base.origins,
+        reads=edge.replica.reads,
+        retries=edge.writes.retries,
+        maintenance=edge.maintenance.consolidation,
+        tasks=edge.base.tasks,
+        origins=edge.base.origins,
     )
 
 
-def operation_service(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    pools: PoolParts,
-    access: AccessParts,
-    content: ContentParts,
-    checks: CheckParts,
-    writes: WriteParts,
-    lfs: LfsParts,
-) -> OperationService:
+def operation_service(edge: EdgeParts) -> OperationService:
     """Returns the service that creates commits, merges and tags on the server."""
+    config, base, replica, access, content = (
+        edge.config,
+        edge.base,
+        edge.replica,
+        edge.access,
+        edge.content,
+    )
     operations = Operations(
-        commit_keys=checks.commit_keys,
+        commit_keys=edge.checks.commit_keys,
         directory=replica.directory,
         fork_walks=content.fork_walks,
-        fsck=checks.fsck,
-        push_slots=pools.push_slots,
-        queries=pools.queries,
+        fsck=edge.checks.fsck,
+        push_slots=edge.pools.push_slots,
+        queries=edge.pools.queries,
         reads=replica.reads,
-        transactions=writes.transactions,
-        workers=pools.workers,
+        transactions=edge.writes.transactions,
+        workers=edge.pools.workers,
         tasks=base.tasks,
         metrics=base.metrics,
         api=config.api,
@@ -264,10 +195,10 @@ def operation_service(
     )
     files = CommittedFiles(
         directory=replica.directory,
-        lfs_files=lfs.files,
+        lfs_files=edge.lfs.files,
         states=replica.states,
-        rule_checker=checks.rule_checker,
-        workers=pools.workers,
+        rule_checker=edge.checks.rule_checker,
+        workers=edge.pools.workers,
         limits=config.limits,
     )
     steps = OperationSteps(
@@ -276,7 +207,7 @@ def operation_service(
         committed_files=files,
         guard=access.guard,
         history=content.history,
-        lfs_checker=checks.lfs_checker,
+        lfs_checker=edge.checks.lfs_checker,
         operations=operations,
         visible_refs=access.visible_refs,
         origins=base.origins,

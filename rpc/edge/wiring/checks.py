@@ -3,10 +3,13 @@
 import dataclasses
 
 from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.access.access_list import AccessList
 from quorepo.rpc.edge.access.commit_keys import CommitKeys, ServerKeys
 from quorepo.rpc.edge.access.minting import Minter
 from quorepo.rpc.edge.access.restrictions import Restrictions
 from quorepo.rpc.edge.config_watch import FsckRules
+from quorepo.rpc.edge.grpc.services.access.access_service import AccessCalls
+from quorepo.rpc.edge.grpc.services.access.removal_warnings import RemovalWarnings
 from quorepo.rpc.edge.grpc.services.common.folder_targets import FolderTargets
 from quorepo.rpc.edge.integrations import Integrations
 from quorepo.rpc.edge.paths.path_warnings import PathWarnings
@@ -28,8 +31,8 @@ from quorepo.rpc.edge.writes.verification import Verifier
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class PolicyParts:
-    """The components that mint tokens, and that check a repository's new path for wider access and
-    for affected integrations.
+    """The components that mint tokens, change access settings, and check a repository's new path
+    for wider access and for affected integrations.
     """
 
     restrictions: Restrictions
@@ -38,13 +41,18 @@ class PolicyParts:
     path_warnings: PathWarnings
     folder_targets: FolderTargets
     minter: Minter
+    access_calls: AccessCalls
 
 
 def wire_policy(
-    config: NodeConfig, replica: ReplicaParts, external: ExternalParts, access: AccessParts
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    external: ExternalParts,
+    access: AccessParts,
 ) -> PolicyParts:
-    """Builds the components that mint tokens, and that check a repository's new path for wider
-    access and for affected integrations.
+    """Builds the components that mint tokens, change access settings, and check a repository's new
+    path for wider access and for affected integrations.
     """
     restrictions = Restrictions(
         access.access_changes, replica.directory, access.guard, replica.states
@@ -65,8 +73,23 @@ def wire_policy(
         advertise=config.advertise,
         git=config.git,
     )
+    access_list = AccessList(replica.directory, external.owners, base.users_file)
+    access_calls = AccessCalls(
+        access_changes=access.access_changes,
+        directory=replica.directory,
+        integrations=integrations,
+        users_file=base.users_file,
+        origins=base.origins,
+        removals=RemovalWarnings(access_list, replica.directory, integrations, replica.states),
+    )
     return PolicyParts(
-        restrictions, integrations, path_reviews, path_warnings, folder_targets, minter
+        restrictions,
+        integrations,
+        path_reviews,
+        path_warnings,
+        folder_targets,
+        minter,
+        access_calls,
     )
 
 

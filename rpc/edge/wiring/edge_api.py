@@ -5,14 +5,10 @@ services.
 import dataclasses
 import os
 
-from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.edge.access.access_list import AccessList
 from quorepo.rpc.edge.events.event_paths import EventPaths
-from quorepo.rpc.edge.fronts.pool import Fronts
 from quorepo.rpc.edge.grpc.calls.interceptor import Methods
-from quorepo.rpc.edge.grpc.services.access.access_service import AccessCalls, AccessService
+from quorepo.rpc.edge.grpc.services.access.access_service import AccessService
 from quorepo.rpc.edge.grpc.services.access.path_usage import PathUsage
-from quorepo.rpc.edge.grpc.services.access.removal_warnings import RemovalWarnings
 from quorepo.rpc.edge.grpc.services.access.rule_service import RuleService
 from quorepo.rpc.edge.grpc.services.access.user_service import UserService
 from quorepo.rpc.edge.grpc.services.cluster.audit_service import AuditService
@@ -24,7 +20,6 @@ from quorepo.rpc.edge.grpc.services.content.transfer_service import TransferServ
 from quorepo.rpc.edge.grpc.services.integrations.callback_service import CallbackService
 from quorepo.rpc.edge.grpc.services.integrations.event_service import EventService
 from quorepo.rpc.edge.health.profiler import Profiler
-from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.api import (
     content_services,
     ref_service,
@@ -37,19 +32,8 @@ from quorepo.rpc.edge.wiring.api_writes import (
     ref_write_parts,
     repository_write_calls,
 )
-from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
-from quorepo.rpc.edge.wiring.checks import CheckParts, PolicyParts
-from quorepo.rpc.edge.wiring.external import ExternalParts
+from quorepo.rpc.edge.wiring.edge import EdgeParts
 from quorepo.rpc.edge.wiring.health import HealthParts
-from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
-from quorepo.rpc.edge.wiring.outbound import ImportParts, MirrorParts, WebhookParts
-from quorepo.rpc.edge.wiring.pools import PoolParts
-from quorepo.rpc.edge.wiring.read_path import ContentParts, FetchParts, LfsParts
-from quorepo.rpc.edge.wiring.write_path import CreationParts, WriteParts
-from quorepo.rpc.features.imports.service import ImportService
-from quorepo.rpc.features.mirrors.service import MirrorService
-from quorepo.rpc.features.webhooks.mistakes import WebhookWarnings
-from quorepo.rpc.features.webhooks.service import WebhookService
 from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.shares import Shares
 
@@ -64,279 +48,138 @@ class ApiParts:
     methods: Methods
 
 
-def wire_api(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    fronts: Fronts,
-    pools: PoolParts,
-    external: ExternalParts,
-    access: AccessParts,
-    content: ContentParts,
-    fetch: FetchParts,
-    policy: PolicyParts,
-    checks: CheckParts,
-    writes: WriteParts,
-    lfs: LfsParts,
-    creation: CreationParts,
-    importing: ImportParts,
-    mirrors: MirrorParts,
-    webhooks: WebhookParts,
-    maintenance: MaintenanceParts,
-    health: HealthParts,
-) -> ApiParts:
-    """Builds all services of the edge's public gRPC API.
-
-    It comes after the other steps, because the API uses them all.
+def wire_api(edge: EdgeParts, health: HealthParts, feature_services: list[object]) -> ApiParts:
+    """Builds the services of the edge's public gRPC API, and the handlers of these and of
+    `feature_services`.
     """
-    ref_writes = ref_write_parts(config, base, replica, access, content, checks, writes)
-    repository_writes = repository_write_calls(
-        config, base, replica, pools, access, content, policy, checks, writes, creation, webhooks,
-        maintenance,
-    )  # fmt: skip
-    access_calls = _access_calls(base, replica, external, access, policy)
+    config, base, fronts = edge.config, edge.base, edge.fronts
     transfers = TransferService(
-        fetch.fetches, access.guard, writes.pushes, base.metrics, config.limits
+        edge.fetch.fetches, edge.access.guard, edge.writes.pushes, base.metrics, config.limits
     )
     services = [
-        *content_services(config, base, replica, access, content, lfs),
-        ref_service(config, base, replica, access, content, ref_writes),
-        repository_service(config, replica, access, content, repository_writes),
-        _event_service(config, base, replica, access, health),
-        _import_service(config, base, replica, access, policy, creation, importing, health),
-        operation_service(config, base, replica, pools, access, content, checks, writes, lfs),
-        *_access_services(
-            config, base, replica, external, access, policy, checks, health, access_calls
-        ),
-        *_outbound_services(
-            config, base, replica, external, access, checks, writes, mirrors, webhooks, access_calls
-        ),
-        *_cluster_services(config, base, replica, fronts, pools, access, maintenance, health),
+        *content_services(edge),
+        ref_service(edge, ref_write_parts(edge)),
+        repository_service(edge, repository_write_calls(edge)),
+        operation_service(edge),
+        _event_service(edge, health),
+        *_access_services(edge, health),
+        *_cluster_services(edge, health),
         transfers,
+        *feature_services,
     ]
 
     calls = share_request_limits(config, fronts.counts, fronts.count)
     methods = wrapped_methods(
-        config,
-        base,
-        replica,
-        access,
-        services,
-        calls,
-        push_slots=pools.push_slots,
-        retries=writes.retries,
+        edge, services, calls, push_slots=edge.pools.push_slots, retries=edge.writes.retries
     )
     return ApiParts(calls, transfers, services, methods)
 
 
-def _event_service(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    health: HealthParts,
-) -> EventService:
-    event_paths = EventPaths(replica.directory, access.guard, access.visible_repositories)
+def _event_service(edge: EdgeParts, health: HealthParts) -> EventService:
+    event_paths = EventPaths(
+        edge.replica.directory, edge.access.guard, edge.access.visible_repositories
+    )
     return EventService(
         event_paths=event_paths,
-        guard=access.guard,
-        reads=replica.reads,
-        visible_refs=access.visible_refs,
-        visible_repositories=access.visible_repositories,
+        guard=edge.access.guard,
+        reads=edge.replica.reads,
+        visible_refs=edge.access.visible_refs,
+        visible_repositories=edge.access.visible_repositories,
         readiness=health.readiness,
-        stopping=base.stopping,
-        metrics=base.metrics,
-        api=config.api,
+        stopping=edge.base.stopping,
+        metrics=edge.base.metrics,
+        api=edge.config.api,
     )
 
 
-def _import_service(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    policy: PolicyParts,
-    creation: CreationParts,
-    importing: ImportParts,
-    health: HealthParts,
-) -> ImportService:
-    return ImportService(
-        disk=replica.disk,
-        folder_targets=policy.folder_targets,
-        guard=access.guard,
-        imports=importing.imports,
-        new_repositories=creation.new_repositories,
-        peers=health.peers,
-        states=replica.states,
-        origins=base.origins,
-        metrics=base.metrics,
-        limits=config.limits,
-        node=config.node,
-    )
-
-
-def _access_calls(
-    base: BaseParts,
-    replica: ReplicaParts,
-    external: ExternalParts,
-    access: AccessParts,
-    policy: PolicyParts,
-) -> AccessCalls:
-    integrations = policy.integrations
-    access_list = AccessList(replica.directory, external.owners, base.users_file)
-    return AccessCalls(
-        access_changes=access.access_changes,
-        directory=replica.directory,
-        integrations=integrations,
-        users_file=base.users_file,
-        origins=base.origins,
-        removals=RemovalWarnings(access_list, replica.directory, integrations, replica.states),
-    )
-
-
-def _access_services(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    external: ExternalParts,
-    access: AccessParts,
-    policy: PolicyParts,
-    checks: CheckParts,
-    health: HealthParts,
-    access_calls: AccessCalls,
-) -> list[object]:
+def _access_services(edge: EdgeParts, health: HealthParts) -> list[object]:
+    config, replica, access, policy = edge.config, edge.replica, edge.access, edge.policy
     integrations = policy.integrations
     return [
         AccessService(
-            access_calls=access_calls,
-            core=base.core,
+            access_calls=policy.access_calls,
+            core=edge.base.core,
             directory=replica.directory,
             folder_targets=policy.folder_targets,
             guard=access.guard,
-            issuer_keys=external.issuer_keys,
+            issuer_keys=edge.external.issuer_keys,
             minter=policy.minter,
             states=replica.states,
-            users_file=base.users_file,
+            users_file=edge.base.users_file,
             advertise=config.advertise,
         ),
         UserService(
-            access_calls=access_calls,
+            access_calls=policy.access_calls,
             access_changes=access.access_changes,
             directory=replica.directory,
             guard=access.guard,
             integrations=integrations,
             node_reports=health.node_reports,
             states=replica.states,
-            users_file=base.users_file,
+            users_file=edge.base.users_file,
             auth=config.auth,
         ),
         RuleService(
-            access_calls=access_calls,
+            access_calls=policy.access_calls,
             directory=replica.directory,
             guard=access.guard,
             integrations=integrations,
             path_usage=PathUsage(
-                access.guard, checks.quotas, replica.states, access.visible_repositories
+                access.guard, edge.checks.quotas, replica.states, access.visible_repositories
             ),
             reads=replica.reads,
-            server_keys=checks.commit_keys.server,
+            server_keys=edge.checks.commit_keys.server,
             visible_refs=access.visible_refs,
         ),
-    ]
-
-
-def _outbound_services(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    external: ExternalParts,
-    access: AccessParts,
-    checks: CheckParts,
-    writes: WriteParts,
-    mirrors: MirrorParts,
-    webhooks: WebhookParts,
-    access_calls: AccessCalls,
-) -> list[object]:
-    return [
         CallbackService(
-            access_calls, replica.directory, access.guard, external.owners, config.callbacks
-        ),
-        WebhookService(
-            access_calls=access_calls,
-            deliverer=webhooks.deliverer,
-            directory=replica.directory,
-            guard=access.guard,
-            mistakes=WebhookWarnings(replica.states, config.advertise, config.git),
-            owners=external.owners,
-            pages=webhooks.pages,
-            callbacks_config=config.callbacks,
-        ),
-        MirrorService(
-            access_calls=access_calls,
-            access_changes=access.access_changes,
-            commit_names=checks.commit_names,
-            directory=replica.directory,
-            guard=access.guard,
-            owners=external.owners,
-            authorizer=mirrors.authorizer,
-            pulls=mirrors.pulls,
-            retries=writes.retries,
-            states=replica.states,
-            origins=base.origins,
-            stopping=base.stopping,
-            config=config.imports,
+            policy.access_calls,
+            replica.directory,
+            access.guard,
+            edge.external.owners,
+            config.callbacks,
         ),
     ]
 
 
-def _cluster_services(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    fronts: Fronts,
-    pools: PoolParts,
-    access: AccessParts,
-    maintenance: MaintenanceParts,
-    health: HealthParts,
-) -> list[object]:
+def _cluster_services(edge: EdgeParts, health: HealthParts) -> list[object]:
     return [
         AuditService(
-            access.guard,
-            health.peers,
-            replica.states,
-            access.trail,
-            access.visible_refs,
-            config.node,
+            edge.access.guard,
+            edge.external.peers,
+            edge.replica.states,
+            edge.access.trail,
+            edge.access.visible_refs,
+            edge.config.node,
         ),
         ObservationService(
             activity=health.activity,
-            guard=access.guard,
-            peers=health.peers,
-            profiler=Profiler(config.node.name, os.environ.get(FOLDER_VARIABLE)),
-            node=config.node,
+            guard=edge.access.guard,
+            peers=edge.external.peers,
+            profiler=Profiler(edge.config.node.name, os.environ.get(FOLDER_VARIABLE)),
+            node=edge.config.node,
         ),
         TierService(
             activity=health.activity,
-            core=base.core,
-            guard=access.guard,
-            origins=base.origins,
-            peers=health.peers,
-            reads=replica.reads,
-            release_at_fronts=fronts.release_packs,
-            workers=pools.workers,
-            config=config,
+            core=edge.base.core,
+            guard=edge.access.guard,
+            origins=edge.base.origins,
+            peers=edge.external.peers,
+            reads=edge.replica.reads,
+            release_at_fronts=edge.fronts.release_packs,
+            workers=edge.pools.workers,
+            config=edge.config,
         ),
-        BackupService(base.core, access.guard, config.backup, config),
+        BackupService(edge.base.core, edge.access.guard, edge.config.backup, edge.config),
         ClusterService(
             cluster_status=health.cluster_status,
-            core=base.core,
-            directory=replica.directory,
-            guard=access.guard,
-            history_cuts=maintenance.history_cuts,
+            core=edge.base.core,
+            directory=edge.replica.directory,
+            guard=edge.access.guard,
+            history_cuts=edge.maintenance.history_cuts,
             members=health.members,
             own_status=health.own_status,
-            tasks=base.tasks,
-            time_rewind=maintenance.time_rewind,
-            origins=base.origins,
+            tasks=edge.base.tasks,
+            time_rewind=edge.maintenance.time_rewind,
+            origins=edge.base.origins,
         ),
     ]

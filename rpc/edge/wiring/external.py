@@ -1,4 +1,4 @@
-"""Builds the edge's clients of callbacks and token issuers, and the authenticator using them."""
+"""Builds the edge's clients of other servers, and the authenticator that uses them."""
 
 import dataclasses
 
@@ -10,22 +10,24 @@ from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
 from quorepo.rpc.edge.callbacks.ref_changes import Callbacks
+from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class ExternalParts:
-    """The components that query callbacks and token issuers over HTTP while a client waits."""
+    """The components that query callbacks, token issuers and other edges while a client waits."""
 
     owners: Owners
     sender: Sender
     callbacks: Callbacks
     outbound_policy: OutboundPolicy
     issuer_keys: IssuerKeys
+    peers: PeerChannels
 
 
 def wire_external(config: NodeConfig, base: BaseParts, replica: ReplicaParts) -> ExternalParts:
-    """Builds the clients of callbacks and token issuers."""
+    """Builds the clients of callbacks, token issuers and other edges."""
     owners = Owners(replica.directory, base.users_file)
     sender = Sender(owners.why_stopped, base.clock, base.metrics, config.callbacks, config.node)
     callbacks = Callbacks(sender, config.advertise, config.git)
@@ -39,7 +41,8 @@ def wire_external(config: NodeConfig, base: BaseParts, replica: ReplicaParts) ->
         metrics=base.metrics,
         node=config.node,
     )
-    return ExternalParts(owners, sender, callbacks, outbound_policy, issuer_keys)
+    peers = PeerChannels(config)
+    return ExternalParts(owners, sender, callbacks, outbound_policy, issuer_keys, peers)
 
 
 def edge_logins(base: BaseParts, replica: ReplicaParts, external: ExternalParts) -> Logins:

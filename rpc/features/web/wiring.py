@@ -1,11 +1,9 @@
 """Builds the web pages, for the edge and for each front."""
 
-from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.demo_link import DemoLink
-from quorepo.rpc.edge.request.read_slots import ReadSlots
-from quorepo.rpc.edge.wiring.access import AccessParts
-from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
-from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
+from quorepo.rpc.edge.wiring.health import HealthParts
+from quorepo.rpc.edge.wiring.read_path import ReadParts
+from quorepo.rpc.features.web.cluster_page import ClusterPage
 from quorepo.rpc.features.web.compared_heads import ComparedHeads
 from quorepo.rpc.features.web.downloads import Downloads
 from quorepo.rpc.features.web.file_pages import FilePages
@@ -24,19 +22,11 @@ from quorepo.rpc.features.web.sign_in import SignIn
 from quorepo.rpc.features.web.site import Site
 
 
-def web_site(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    lfs: LfsParts,
-    read_slots: ReadSlots,
-    site_routes: list[SiteRoute],
-) -> Site | None:
+def wire_site(parts: ReadParts, site_routes: list[SiteRoute]) -> Site | None:
     """Builds the web interface from the pages that browse repositories and the extra pages in
     `site_routes`; None if web.enabled is off.
     """
+    config, base, replica, access = parts.config, parts.base, parts.replica, parts.access
     if not config.web.enabled:
         return None
     listing = RepositoryList(replica.directory, access.guard, access.visible_repositories)
@@ -50,12 +40,9 @@ def web_site(
         logins=access.logins,
         refused_logins=access.refused_logins,
         repository_list=listing,
-        routes=[
-            *_repository_routes(config, base, replica, access, content, lfs, read_slots),
-            *site_routes,
-        ],
+        routes=[*_repository_routes(parts), *site_routes],
         sign_in=sign_in,
-        slots=read_slots,
+        slots=parts.content.read_slots,
         sources=replica.reads.sources,
         stale_reads=replica.stale_reads,
         states=replica.states,
@@ -66,35 +53,34 @@ def web_site(
     )
 
 
-def _repository_routes(
-    config: NodeConfig,
-    base: BaseParts,
-    replica: ReplicaParts,
-    access: AccessParts,
-    content: ContentParts,
-    lfs: LfsParts,
-    read_slots: ReadSlots,
-) -> list[Route]:
-    api = config.api
+def cluster_routes(parts: ReadParts, health: HealthParts) -> list[SiteRoute]:
+    """Returns the route of the cluster's page, which only the edge serves."""
+    access = parts.access
+    return ClusterPage(health.activity, access.cookies, access.guard, health.health_watch).routes()
+
+
+def _repository_routes(parts: ReadParts) -> list[Route]:
+    base, replica, access, content = parts.base, parts.replica, parts.access, parts.content
+    api = parts.config.api
     history = content.history
     last_commits = LastCommits(history, base.memory)
     locations = LocationResolver(content.visible_commits, history)
-    texts = FileTexts(history, lfs.files, base.memory, replica.states, api)
+    texts = FileTexts(history, parts.lfs.files, base.memory, replica.states, api)
     heads = ComparedHeads(
         content.visible_commits, access.guard, replica.stale_reads, access.visible_refs
     )
-    previews = MergePreviews(history, api, config.node)
+    previews = MergePreviews(history, api, parts.config.node)
     downloads = Downloads(
         blob_chunks=content.blob_chunks,
         checked_files=replica.checked_files,
         commits=content.visible_commits,
         heads=heads,
         history=history,
-        lfs_files=lfs.files,
+        lfs_files=parts.lfs.files,
         memory=base.memory,
         previews=previews,
         reads=replica.reads,
-        slots=read_slots,
+        slots=content.read_slots,
         locations=locations,
         api=api,
     )
@@ -104,13 +90,13 @@ def _repository_routes(
             history, last_commits, base.memory, replica.reads, locations, texts, api
         ).routes(),
         *downloads.routes(),
-        *LfsPage(history, lfs.files, replica.states, locations, api).routes(),
+        *LfsPage(history, parts.lfs.files, replica.states, locations, api).routes(),
         *HistoryPages(
             content.visible_commits,
             downloads,
             heads,
             history,
-            lfs.files,
+            parts.lfs.files,
             previews,
             replica.reads,
             texts,

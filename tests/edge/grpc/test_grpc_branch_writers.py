@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
-from support.edge import edge_config, wired_again
+from support.edge import edge_config
 from support.git import WorkTree, refs_of
 from support.grpc_api import Api, Refused, push_history, serving_api
 from support.waiting import PATIENCE_S, eventually
@@ -52,8 +52,8 @@ def second_node(api: Api, folder: Path) -> Iterator[Api]:
 
     async def start() -> GrpcServer:
         edge = api.under_test.edge
-        other = dataclasses.replace(edge, api=wired_again(wire_api, edge))  # with its own queues
-        server = other.grpc_server(address)
+        other_api = wire_api(edge, edge.health, [])  # with its own queues
+        server = dataclasses.replace(edge, api=other_api).grpc_server(address)
         await server.start()
         return server
 
