@@ -91,7 +91,7 @@ class Edge(EdgeParts):
 
     def git_application(self) -> web.Application:
         """Creates the HTTP application that serves git, /healthz and /readyz."""
-        site = wire_site(self, cluster_routes(self, self.health))
+        site = wire_site(self, cluster_routes(self, self.health), relay=None)
         calls = connect_routes(self.api.methods if self.config.api.over_http else None)
         login = login_route(self.access.auditor, self.replica.directory, self.config)
         git = smart_http_handlers(self, site, self.writes.pushes)

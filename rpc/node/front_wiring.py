@@ -72,15 +72,14 @@ class Front:
     def git_application(self, runtime_dir: Path) -> web.Application:
         """Creates the HTTP application that serves reads, and relays other requests to the edge."""
         parts, access = self.parts, self.parts.access
-        site = wire_site(parts, [])
+        relay = Relay(runtime_dir, parts.base.metrics)
+        site = wire_site(parts, [], relay.serve)
         git = smart_http_handlers(parts, site, pushes=None)
         lfs = lfs_handlers(parts)
         application = http_application(parts, [])
 
-        relay = Relay(runtime_dir, parts.base.metrics)
         routes = []
         if site is not None:
-            site.relay = relay.serve
             routes.append(web.get(site.pattern, git.other))
             application.on_response_prepare.append(site.on_prepare)
         routes += git.read_routes()
@@ -114,15 +113,16 @@ def wire_front(base: BaseParts, joined: EdgeConnection, front_count: int) -> Fro
     replica.directory.polls_for_use = False
     replica.loads.cold_slot = lambda: link.holding(messages.TakeSlot("load"))
 
-    refusals = ForwardedRefusals()
-    access = wire_access(config, base, replica, _front_logins(base, replica, link), refusals)
-
     builds = RemoteBuilds(link)
+    logins = _front_logins(base, replica, link)
+    refusals = ForwardedRefusals()
+    access = wire_access(config, base, replica, builds, logins, refused_logins=refusals)
+
     read_slots = RemoteReadSlots(link)
     content = wire_content(config, base, replica, access, builds, read_slots)
-    fetch = wire_fetch(config, base, replica, access, content, builds, front_count)
+    fetch = wire_fetch(config, base, replica, access, builds, front_count)
     transfer_slots = RemoteTransferSlots(link, base.metrics)
-    lfs = wire_lfs(config, base, replica, access, content, transfer_slots, write_parts=None)
+    lfs = wire_lfs(config, base, replica, access, transfer_slots, write_parts=None)
     parts = ReadParts(config, base, replica, access, content, fetch, lfs)
 
     calls = share_request_limits(config, joined.counts, front_count)

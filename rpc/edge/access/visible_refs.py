@@ -5,13 +5,14 @@ HEAD. Only the API shows what only such a ref reaches, by its id, to callers who
 """
 
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
 from quorepo.cluster.state.lookups.key_ranges import at_or_below
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.open_past import SINCE_CREATION_MS
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.repository_view import DerivedView, RepositoryView
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.storage.errors import PermissionDenied
@@ -23,11 +24,10 @@ from quorepo.storage.git.tables.fork_reach import ReadablePast
 class VisibleRefs:
     """Keeps API callers other than admins of `/` from seeing or changing `git.hidden_refs`."""
 
-    def __init__(self, guard: Guard, git: GitSection) -> None:
+    def __init__(self, fork_walks: ForkWalks, guard: Guard, git: GitSection) -> None:
+        self._fork_walks = fork_walks
         self._guard = guard
         self._git = git
-        # `ForkWalks.readable`. The wiring sets it, because it needs the workers.
-        self.readable: Callable[[RepositoryView, Collection[bytes]], Awaitable[set[bytes]]]
 
     def hidden_from(self, identity: Identity) -> tuple[bytes, ...]:
         """Returns the ref prefixes that are hidden from a caller; empty if it sees all refs."""
@@ -58,7 +58,7 @@ class VisibleRefs:
 
     async def may_fetch(self, identity: Identity, view: RepositoryView, oid: bytes) -> bool:
         """Returns whether an object is stored, and every interface gives it to this caller."""
-        return bool(await self.readable(await self.fetched_by(identity, view), [oid]))
+        return bool(await self._fork_walks.readable(await self.fetched_by(identity, view), [oid]))
 
     async def _readable_past(
         self, identity: Identity, view: RepositoryView, hidden: tuple[bytes, ...]
@@ -77,7 +77,7 @@ class VisibleRefs:
             return past
 
         # Most jobs name a commit that they may read anyway, and then share the cached walks.
-        is_needed = not await self.readable(_Visible(view, hidden, past), [named.oid])
+        is_needed = not await self._fork_walks.readable(_Visible(view, hidden, past), [named.oid])
         if is_needed and await self.may_fetch(named.signer, view, named.oid):
             return past._replace(commits=(named.oid,))
         return past

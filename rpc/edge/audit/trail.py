@@ -94,8 +94,14 @@ class AuditTrail:
     """
 
     def __init__(
-        self, folder: Path, bytes_max: int, disk: DiskReserve, clock_ms: Callable[[], int]
+        self,
+        folder: Path,
+        bytes_max: int,
+        disk: DiskReserve,
+        clock_ms: Callable[[], int],
+        collect: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        """`collect` brings the records of the fronts' requests."""
         self.counters: dict[str, AuditCounter] = {}
 
         def counter(name: str, kind: Kind, eighths: int, each_max: int) -> AuditCounter:
@@ -110,7 +116,7 @@ class AuditTrail:
         self._is_on = bytes_max > 0
         self._disk = disk
         self._writing = asyncio.Lock()
-        self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
+        self._collect = collect
 
     def divert(self, forward: Callable[[str, Entry, str, int], None]) -> None:
         """Makes a front pass its audit records to `forward` instead of buffering them, because only
@@ -137,8 +143,8 @@ class AuditTrail:
 
     async def _write(self) -> None:
         async with self._writing:
-            if self.collect is not None:
-                await self.collect()
+            if self._collect is not None:
+                await self._collect()
             problems = []
             for counter in self.counters.values():
                 if (batch := counter.take()) and self._is_on:

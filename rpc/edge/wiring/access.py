@@ -1,6 +1,7 @@
 """Builds the components that authorize and audit requests, for the edge and for each front."""
 
 import dataclasses
+from collections.abc import Awaitable, Callable
 
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -13,7 +14,9 @@ from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.lfs.tokens import TransferTokens
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.past import Past
+from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.request.timings import Timings
 from quorepo.rpc.edge.request.traces import Traces, open_traces
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
@@ -32,6 +35,7 @@ class AccessParts:
     trail: AuditTrail
     traces: Traces | None
     auditor: Auditor
+    fork_walks: ForkWalks
     visible_refs: VisibleRefs
     cookies: Cookies
     refused_logins: RefusedLogins
@@ -41,20 +45,30 @@ def wire_access(
     config: NodeConfig,
     base: BaseParts,
     replica: ReplicaParts,
+    queries: Queries,
     logins: Logins,
+    *,
+    collect_records: Callable[[], Awaitable[None]] | None = None,
     refused_logins: RefusedLogins | None = None,
 ) -> AccessParts:
-    """Builds the components that authorize requests and record them in the audit. Without
-    `refused_logins`, this process audits them itself.
+    """Builds the components that authorize requests and record them in the audit.
+
+    The edge passes `collect_records`, which brings its fronts' records. A front passes
+    `refused_logins`, which sends those to the edge.
     """
     guard = Guard(replica.directory, logins, replica.reads, replica.stale_reads, base.metrics)
     past = Past(guard.authorize_past, base.core, base.memory, replica.reads, base.clock)
     replica.reads.at_moment = past.view
     visible_repositories = VisibleRepositories(replica.directory, guard, replica.reads)
-    visible_refs = VisibleRefs(guard, config.git)
+    fork_walks = ForkWalks(queries, replica.reads, base.metrics, config.limits)
+    visible_refs = VisibleRefs(fork_walks, guard, config.git)
 
     trail = AuditTrail(
-        config.node.data_dir / "audit", config.audit.bytes_max, replica.disk, base.clock.now_ms
+        config.node.data_dir / "audit",
+        config.audit.bytes_max,
+        replica.disk,
+        base.clock.now_ms,
+        collect_records,
     )
     traces = open_traces(config.node.name, base.metrics.trace_problems.inc)
     timings = Timings(config.log.slow_s, traces)
@@ -84,6 +98,7 @@ def wire_access(
         trail=trail,
         traces=traces,
         auditor=auditor,
+        fork_walks=fork_walks,
         visible_refs=visible_refs,
         cookies=cookies,
         refused_logins=refused_logins,

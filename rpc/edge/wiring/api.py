@@ -109,7 +109,7 @@ def ref_service(parts: ReadParts, write_parts: RefWriteParts | None) -> RefServi
     return RefService(
         core=parts.base.core,
         foreign=parts.content.foreign,
-        fork_walks=parts.content.fork_walks,
+        fork_walks=parts.access.fork_walks,
         guard=parts.access.guard,
         history=parts.content.history,
         reads=parts.replica.reads,

@@ -32,7 +32,7 @@ def ref_write_parts(edge: EdgeParts) -> RefWriteParts:
         limits=edge.config.limits,
     )
     ref_updates = RefUpdates(
-        fork_walks=edge.content.fork_walks,
+        fork_walks=edge.access.fork_walks,
         guard=edge.access.guard,
         reads=edge.replica.reads,
         retries=edge.writes.retries,
@@ -179,7 +179,7 @@ def operation_service(edge: EdgeParts) -> OperationService:
     operations = Operations(
         commit_keys=edge.checks.commit_keys,
         directory=replica.directory,
-        fork_walks=content.fork_walks,
+        fork_walks=access.fork_walks,
         fsck=edge.checks.fsck,
         push_slots=edge.pools.push_slots,
         queries=edge.pools.queries,

@@ -18,7 +18,6 @@ from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.external import ExternalParts
 from quorepo.rpc.edge.wiring.pools import PoolParts
-from quorepo.rpc.edge.wiring.read_path import ContentParts
 from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.portable_names import PortableNames
@@ -116,14 +115,13 @@ def wire_checks(
     pools: PoolParts,
     external: ExternalParts,
     access: AccessParts,
-    content: ContentParts,
     policy: PolicyParts,
 ) -> CheckParts:
     """Builds the checks of a write's objects, ref rules and quotas, and the gate that runs before
     each ref transaction.
     """
     fsck = FsckRules(config.git)
-    verifier = Verifier(content.fork_walks, fsck, replica.reads, pools.workers, config.limits)
+    verifier = Verifier(access.fork_walks, fsck, replica.reads, pools.workers, config.limits)
 
     commit_keys = CommitKeys(
         replica.directory, ServerKeys(config.git), base.users_file, pools.workers, config.limits
@@ -133,7 +131,7 @@ def wire_checks(
         commit_keys, replica.states, pools.workers, base.metrics, config.git, config.limits
     )
     lfs_checker = LfsChecker(
-        content.fork_walks,
+        access.fork_walks,
         access.guard,
         replica.states,
         pools.workers,

@@ -74,17 +74,19 @@ def wire_edge(base: BaseParts, front_count: int) -> EdgeParts:
     pools = wire_pools(config, base, replica)
 
     external = wire_external(config, base, replica)
-    access = wire_access(config, base, replica, edge_logins(base, replica, external))
-    access.trail.collect = fronts.collect_records
+    logins = edge_logins(base, replica, external)
+    access = wire_access(
+        config, base, replica, pools.queries, logins, collect_records=fronts.collect_records
+    )
 
     content = wire_content(config, base, replica, access, pools.queries, pools.read_slots)
-    fetch = wire_fetch(config, base, replica, access, content, pools.builds, front_count)
+    fetch = wire_fetch(config, base, replica, access, pools.builds, front_count)
 
     policy = wire_policy(config, base, replica, external, access)
-    checks = wire_checks(config, base, replica, pools, external, access, content, policy)
+    checks = wire_checks(config, base, replica, pools, external, access, policy)
     writes = wire_writes(config, base, replica, pools, access, policy, checks)
     lfs_writes = lfs_write_parts(config, base, replica, pools, checks, writes)
-    lfs = wire_lfs(config, base, replica, access, content, pools.transfer_slots, lfs_writes)
+    lfs = wire_lfs(config, base, replica, access, pools.transfer_slots, lfs_writes)
     checks.lfs_checker.source_files = lfs.files
     creation = wire_creation(config, base, replica, pools, access, checks, writes, lfs)
 

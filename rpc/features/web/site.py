@@ -86,6 +86,7 @@ class Site:
         guard: Guard,
         logins: Logins,
         refused_logins: RefusedLogins,
+        relay: Handler | None,
         repository_list: RepositoryList,
         routes: list[Route | SiteRoute],
         sign_in: SignIn,
@@ -117,7 +118,7 @@ class Site:
         self._metrics = metrics
         self._advertise = advertise
         self._slots = slots
-        self.relay: Handler | None = None  # in a front: leaves a request to the edge
+        self._relay = relay  # in a front: leaves a request to the edge
 
     @property
     def pattern(self) -> str:
@@ -181,9 +182,9 @@ class Site:
             if not (target and target.route.is_file):
                 return response
 
-            if self.relay is not None:  # the link may lead to a repository that no front serves
+            if self._relay is not None:  # the link may lead to a repository that no front serves
                 del request[PAGE_HEADERS]
-                return await self.relay(request)
+                return await self._relay(request)
             response = await self._serve_target(request, target)
         return await self._answer(request, "other", self._none)
 

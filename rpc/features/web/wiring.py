@@ -1,5 +1,7 @@
 """Builds the web pages, for the edge and for each front."""
 
+from aiohttp.typedefs import Handler
+
 from quorepo.rpc.edge.access.demo_link import DemoLink
 from quorepo.rpc.edge.wiring.health import HealthParts
 from quorepo.rpc.edge.wiring.read_path import ReadParts
@@ -22,7 +24,7 @@ from quorepo.rpc.features.web.sign_in import SignIn
 from quorepo.rpc.features.web.site import Site
 
 
-def wire_site(parts: ReadParts, site_routes: list[SiteRoute]) -> Site | None:
+def wire_site(parts: ReadParts, site_routes: list[SiteRoute], relay: Handler | None) -> Site | None:
     """Builds the web interface from the pages that browse repositories and the extra pages in
     `site_routes`; None if web.enabled is off.
     """
@@ -39,6 +41,7 @@ def wire_site(parts: ReadParts, site_routes: list[SiteRoute]) -> Site | None:
         guard=access.guard,
         logins=access.logins,
         refused_logins=access.refused_logins,
+        relay=relay,
         repository_list=listing,
         routes=[*_repository_routes(parts), *site_routes],
         sign_in=sign_in,

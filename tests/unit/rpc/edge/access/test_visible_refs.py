@@ -7,7 +7,8 @@ from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 
 
 async def test_only_a_global_admin_lists_hidden_refs(node):
-    visible = VisibleRefs(node.edge.access.guard, GitSection(hidden_refs=("refs/internal",)))
+    access, git = node.edge.access, GitSection(hidden_refs=("refs/internal",))
+    visible = VisibleRefs(access.fork_walks, access.guard, git)
     view = mock.Mock()
     view.refs_view.return_value = "all refs"
     view.git_view.return_value = "without the hidden"
