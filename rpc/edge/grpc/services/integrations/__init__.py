@@ -1,1 +1,1 @@
-"""The services that connect other systems: callbacks, webhooks, mirrors and events."""
+"""The services that connect other systems: callbacks and events."""
