@@ -6,6 +6,7 @@ writes it, and is streamed to the peers. Afterwards it is copied to the replicas
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import logging
 import os
@@ -40,22 +41,17 @@ _READ_BYTES = 1024 * 1024
 _UPLOAD_NAME = re.compile(r"upload-(?:[0-9]+-)?[0-9a-f]{32}\.tmp")
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class UploadCopies:
     """Replicates uploads to a majority of the voters. Runs in the core's event loop."""
 
-    def __init__(
-        self,
-        driver: ProposalDriver,
-        sender: PackSender,
-        receiver: PackReceiver,
-        files: FileThreads,
-        layouts: Mapping[int, GroupLayout],
-    ) -> None:
-        self._driver = driver
-        self._sender = sender
-        self._receiver = receiver
-        self._files = files
-        self._layouts = layouts
+    driver: ProposalDriver
+    sender: PackSender
+    receiver: PackReceiver
+    files: FileThreads
+    layouts: Mapping[int, GroupLayout]
+
+    def __post_init__(self) -> None:
         self._uploads: dict[str, _Upload] = {}
         # A client that loses its connection uploads again. That upload joins these copies.
         self._finishing: dict[tuple[int, bytes], Copies] = {}
@@ -70,11 +66,11 @@ class UploadCopies:
     async def replicate_files(self, request: core_pb2.ReplicateLfsFilesRequest) -> None:
         """Stores small LFS files here and on a majority, concurrently. Raises QuorepoError."""
         files = peer_pb2.StageLfsFilesRequest(group=request.group, files=request.files)
-        copy = functools.partial(self._sender.stage_lfs_files, request=files)
-        copies = self._driver.copies(request.group, "LFS file", copy)
-        elsewhere = asyncio.ensure_future(self._driver.replicate(copies, request.timeout_ms / 1000))
+        copy = functools.partial(self.sender.stage_lfs_files, request=files)
+        copies = self.driver.copies(request.group, "LFS file", copy)
+        elsewhere = asyncio.ensure_future(self.driver.replicate(copies, request.timeout_ms / 1000))
         try:
-            await self._receiver.keep_lfs_files(files)
+            await self.receiver.keep_lfs_files(files)
             await elsewhere
         finally:
             elsewhere.cancel()
@@ -106,14 +102,14 @@ class UploadCopies:
     async def replicate_pack(self, header: peer_pb2.PackHeader, timeout_s: float) -> Sequence[str]:
         """Copies a checked pack to a majority, and continues the streams of the upload that it was
         made of. Returns and raises as `ProposalDriver.replicate_pack`."""
-        path, _ = self._layouts[header.group].quarantine_paths(header.digest)
+        path, _ = self.layouts[header.group].quarantine_paths(header.digest)
         for name, upload in self._uploads.items():
             if upload.has_become(path):
                 del self._uploads[name]
                 upload.idle_timer.cancel()
                 upload.name_pack(header)
-                return await self._driver.replicate(upload.copies, timeout_s)
-        return await self._driver.replicate(self._driver.copies_of(header, "pack"), timeout_s)
+                return await self.driver.replicate(upload.copies, timeout_s)
+        return await self.driver.replicate(self.driver.copies_of(header, "pack"), timeout_s)
 
     def _offer(self, name: str, header: peer_pb2.PackHeader, readable: int) -> _Upload:
         upload = self._uploads.get(name) or self._begin(name, header)
@@ -125,23 +121,21 @@ class UploadCopies:
     def _begin(self, name: str, header: peer_pb2.PackHeader) -> _Upload:
         is_pack = not header.digest
         idle_timer = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
-        copies = self._driver.copies_of(header, "pack" if is_pack else "LFS file")
+        copies = self.driver.copies_of(header, "pack" if is_pack else "LFS file")
         copies.size_bytes = header.pack_bytes or sys.maxsize
-        upload = self._uploads[name] = _Upload(
-            header, self._sender, self._files, copies, idle_timer
-        )
+        upload = self._uploads[name] = _Upload(header, self.sender, self.files, copies, idle_timer)
         for replica in copies.status().configuration.replicas:
             is_missing = replica.stores_packs and replica.replica_id not in copies.holders
             if is_missing and (replica.votes or is_pack):
-                upload.stream_to(replica, self._layouts[header.group].quarantine / name)
+                upload.stream_to(replica, self.layouts[header.group].quarantine / name)
         return upload
 
     async def _finish(self, name: str, header: peer_pb2.PackHeader, timeout_s: float) -> None:
         """Waits until a majority has the whole file. Slower streams continue in the background."""
-        await self._receiver.adopt(header)
+        await self.receiver.adopt(header)
         key = header.group, header.digest
         if (upload := self._uploads.get(name)) is None:  # repeated, or this core has just started
-            copies = self._finishing.get(key) or self._driver.copies_of(header, "LFS file")
+            copies = self._finishing.get(key) or self.driver.copies_of(header, "LFS file")
         else:
             upload.check_majority()
             del self._uploads[name]
@@ -150,7 +144,7 @@ class UploadCopies:
             copies = upload.copies
         self._finishing[key] = copies
         try:
-            await self._driver.replicate(copies, timeout_s)
+            await self.driver.replicate(copies, timeout_s)
         finally:
             self._finishing.pop(key, None)
 
@@ -161,29 +155,24 @@ class UploadCopies:
                 stream.task.cancel()
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class _Upload:
     """An LFS file or pack that the edge is still writing, and its streams to the peers.
 
     A pack's header is empty until `name_pack`.
     """
 
-    def __init__(
-        self,
-        header: peer_pb2.PackHeader,
-        sender: PackSender,
-        files: FileThreads,
-        copies: Copies,
-        idle_timer: asyncio.TimerHandle,
-    ) -> None:
-        self._header = header
-        self._sender = sender
-        self._files = files
-        self._is_pack = not header.digest
+    header: peer_pb2.PackHeader
+    sender: PackSender
+    files: FileThreads
+    copies: Copies
+    idle_timer: asyncio.TimerHandle
+
+    def __post_init__(self) -> None:
+        self._is_pack = not self.header.digest
         self._identity: os.stat_result | None = None  # of the file, once a stream reads it
         self._readable = 0
         self._grew = asyncio.Event()
-        self.copies = copies
-        self.idle_timer = idle_timer
 
     def stream_to(self, replica: log_pb2.Replica, path: Path) -> None:
         """Opens the file immediately, because the edge renames it at the end."""
@@ -215,7 +204,7 @@ class _Upload:
 
     def name_pack(self, header: peer_pb2.PackHeader) -> None:
         """Makes the streams, and all later copies, continue with the checked pack."""
-        self._header.CopyFrom(header)
+        self.header.CopyFrom(header)
         self.copies.size_bytes = header.pack_bytes
         self.offer(0)
 
@@ -238,16 +227,16 @@ class _Upload:
             raise Unavailable(f"no majority takes the LFS file ({causes})", unchanged=True)
 
     def _is_close(self, stream: Progress) -> bool:
-        is_tail = self._header.pack_bytes - self._readable < _TAIL_BYTES
+        is_tail = self.header.pack_bytes - self._readable < _TAIL_BYTES
         return is_tail or self._readable - stream.sent_bytes <= _LEAD_BYTES_MAX
 
     def _is_grown(self) -> bool:
-        return self._readable == self._header.pack_bytes
+        return self._readable == self.header.pack_bytes
 
     async def _stream(self, descriptor: int, peer: PeerAddress, progress: Progress) -> None:
         batches = self._read(descriptor)
         try:
-            await self._sender.stream(peer, self._header, batches, progress, self._is_grown)
+            await self.sender.stream(peer, self.header, batches, progress, self._is_grown)
         except QuorepoError as error:
             log.info(
                 "could not stream an upload to a peer",
@@ -258,12 +247,12 @@ class _Upload:
     async def _read(self, descriptor: int) -> AsyncIterator[bytes]:
         """Yields all of an LFS file, or the start of a pack until that has a name."""
         sent = 0
-        while not self._header.digest if self._is_pack else sent < self._header.pack_bytes:
+        while not self.header.digest if self._is_pack else sent < self.header.pack_bytes:
             if self._readable <= sent:
                 await self._grew.wait()
                 continue
             size = min(self._readable - sent, _READ_BYTES)
-            batch = await self._files.read(os.pread, descriptor, size, sent)
+            batch = await self.files.read(os.pread, descriptor, size, sent)
             if not batch:
                 raise Unavailable("the upload became shorter while it was read")
             yield batch

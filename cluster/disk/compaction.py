@@ -13,6 +13,7 @@ snapshot.
 """
 
 import asyncio
+import dataclasses
 import logging
 import math
 from collections.abc import Callable, Mapping
@@ -40,63 +41,48 @@ _ARCHIVE_SHARE_MAX = 0.75
 ArchivePin = Callable[[int, LogExtent], int | None]
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class Compactor:
     """Decides when to drop old, applied entries from this node's Raft logs.
 
     Runs in the core's event loop.
     """
 
-    def __init__(
-        self,
-        *,
-        host: RaftHost,
-        layouts: Mapping[int, GroupLayout],
-        stores: Mapping[int, StateStore],
-        locks: Mapping[int, asyncio.Lock],
-        pinned_index: Callable[[int], int | None],
-        config: RaftConfig,
-        metrics: ClusterMetrics,
-        space: DiskReserve,
-        archive_pin: ArchivePin | None = None,
-        archive_bytes_max: float = math.inf,
-        interval_s: float = _POLL_INTERVAL_S,
-    ) -> None:
-        """`pinned_index(group)` is the oldest entry that an outgoing snapshot still needs."""
-        self._host = host
-        self._layouts = layouts
-        self._stores = stores
-        self._locks = locks
-        self._pinned_index = pinned_index
-        self._archive_pin = archive_pin
-        self._archive_bytes_max = archive_bytes_max
-        self._space = space
-        self._config = config
-        self._metrics = metrics
-        self._interval_s = interval_s
+    host: RaftHost
+    layouts: Mapping[int, GroupLayout]
+    stores: Mapping[int, StateStore]
+    locks: Mapping[int, asyncio.Lock]
+    pinned_index: Callable[[int], int | None]  # a group's oldest entry that a snapshot still needs
+    config: RaftConfig
+    metrics: ClusterMetrics
+    space: DiskReserve
+    archive_pin: ArchivePin | None = None
+    archive_bytes_max: float = math.inf
+    interval_s: float = _POLL_INTERVAL_S
 
     async def run(self) -> None:
         """Syncs packs and compacts the logs at each interval, forever."""
         while True:
-            await next_tick(self._interval_s)
+            await next_tick(self.interval_s)
             await asyncio.get_running_loop().run_in_executor(None, self._sync_packs)
             await self.compact_due()
 
     def _sync_packs(self) -> None:
         """Syncs recent small packs early. A sync of the state must sync them first, and a restart
         must write the unsynced ones again, so both stay quick."""
-        for group, store in sorted(self._stores.items()):
-            sync_packs_now(self._layouts[group], store)
+        for group, store in sorted(self.stores.items()):
+            sync_packs_now(self.layouts[group], store)
 
     async def compact_due(self) -> None:
         """Compacts the logs that have grown enough, then removes unneeded journal segments."""
-        extents = await asyncio.wrap_future(self._host.extents())
+        extents = await asyncio.wrap_future(self.host.extents())
         may_free = any(extent.journal_segments > 1 for extent in extents.values())
         for group, extent in extents.items():
-            self._metrics.observe_log(group, extent)
-            archive_pin = self._archive_pin(group, extent) if self._archive_pin else None
+            self.metrics.observe_log(group, extent)
+            archive_pin = self.archive_pin(group, extent) if self.archive_pin else None
             member_pin = self.member_pin(extent)
             lacked = max(0, extent.last_index - member_pin) if member_pin else 0
-            self._metrics.raft_catch_up_entries.labels(group).set(lacked)
+            self.metrics.raft_catch_up_entries.labels(group).set(lacked)
             if any(
                 pin is not None and pin <= extent.first_index for pin in (archive_pin, member_pin)
             ):
@@ -107,15 +93,15 @@ class Compactor:
 
         # One segment per task, so that the Raft thread can send heartbeats in between.
         while may_free and await asyncio.wrap_future(
-            self._host.run_on(min(self._stores), lambda raft: raft.log.free_segment())
+            self.host.run_on(min(self.stores), lambda raft: raft.log.free_segment())
         ):
             pass
 
     async def compact_before(self, group: int, index: int) -> None:
         """Compacts a group's log up to `index`, however short the log is. Pinned entries stay."""
-        extent = (await asyncio.wrap_future(self._host.extents()))[group]
+        extent = (await asyncio.wrap_future(self.host.extents()))[group]
         if extent.first_index < index:
-            archive_pin = self._archive_pin(group, extent) if self._archive_pin else None
+            archive_pin = self.archive_pin(group, extent) if self.archive_pin else None
             if archive_pin == index - 1:
                 # The archive has the entry at `index`, and pins the entry before only to compare
                 # logs. In a quiet group that pin would never move.
@@ -126,12 +112,12 @@ class Compactor:
         """Returns the oldest log index whose state a restart, an outgoing snapshot or the backup
         may still need.
         """
-        extent = (await asyncio.wrap_future(self._host.extents()))[group]
-        archived = self._archive_pin(group, extent) if self._archive_pin else None
-        async with self._locks[group]:
-            durable = await asyncio.to_thread(self._stores[group].sync)
+        extent = (await asyncio.wrap_future(self.host.extents()))[group]
+        archived = self.archive_pin(group, extent) if self.archive_pin else None
+        async with self.locks[group]:
+            durable = await asyncio.to_thread(self.stores[group].sync)
             # The archive's pin is one entry before what it needs; see `compact_before`.
-            pins = durable, self._pinned_index(group), archived and archived + 1
+            pins = durable, self.pinned_index(group), archived and archived + 1
         return min(pin for pin in pins if pin is not None)
 
     async def wipe_before(self, group: int, index: int) -> None:
@@ -142,7 +128,7 @@ class Compactor:
         later call finishes the work.
         """
         for _ in range(2):
-            wiped = self._host.run_on(group, lambda raft: raft.log.wipe(index))
+            wiped = self.host.run_on(group, lambda raft: raft.log.wipe(index))
             for long_group, first_index in (await asyncio.wrap_future(wiped)).items():
                 await self.compact_before(long_group, first_index)
 
@@ -156,10 +142,10 @@ class Compactor:
 
     def _exceeded_limit(self, extent: LogExtent) -> str:
         """Returns the limit that forbids keeping entries for members; empty if none does."""
-        space, size_bytes = self._space, extent.journal_bytes
-        if size_bytes > self._config.catch_up_bytes:
+        space, size_bytes = self.space, extent.journal_bytes
+        if size_bytes > self.config.catch_up_bytes:
             return "raft.catch_up_bytes_max"
-        if size_bytes > _ARCHIVE_SHARE_MAX * self._archive_bytes_max:
+        if size_bytes > _ARCHIVE_SHARE_MAX * self.archive_bytes_max:
             return "backup.journal_bytes_max"
         if space.low() or size_bytes > space.free_bytes() - space.reserve_bytes:
             return "low disk space"
@@ -168,9 +154,9 @@ class Compactor:
 
     async def _holds_back(self, group: int, extent: LogExtent) -> bool:
         """Whether this log keeps the oldest file of an oversized journal from being deleted."""
-        left_bytes = self._config.compaction_bytes_min // 2
+        left_bytes = self.config.compaction_bytes_min // 2
         return extent.journal_segments > 1 and await asyncio.wrap_future(
-            self._host.run_on(group, lambda raft: raft.log.pins_old_segments(left_bytes))
+            self.host.run_on(group, lambda raft: raft.log.pins_old_segments(left_bytes))
         )
 
     async def _cut(
@@ -178,18 +164,18 @@ class Compactor:
     ) -> None:
         """Syncs the state, and drops old entries up to the oldest pin. The entries before
         `drop_before` go even if they are recent, or a member lacks them."""
-        async with self._locks[group]:
+        async with self.locks[group]:
             loop = asyncio.get_running_loop()
-            durable = await loop.run_in_executor(None, self._stores[group].sync)
-            pins = (self._pinned_index(group), archive_pin, self.member_pin(extent, drop_before))
+            durable = await loop.run_in_executor(None, self.stores[group].sync)
+            pins = (self.pinned_index(group), archive_pin, self.member_pin(extent, drop_before))
             pinned = min((pin for pin in pins if pin is not None), default=None)
             first = await asyncio.wrap_future(
-                self._host.run_on(
+                self.host.run_on(
                     group, lambda raft: raft.snapshots.compact(durable, pinned, drop_before)
                 )
             )
         if first > extent.first_index:
-            self._metrics.compactions.labels(group).inc()
+            self.metrics.compactions.labels(group).inc()
             log.info(
                 "log compacted",
                 extra=fields(group=group, first_index=first, entries=first - extent.first_index),
@@ -204,6 +190,6 @@ class Compactor:
     def _is_due(self, extent: LogExtent) -> bool:
         entries = extent.last_index - extent.first_index + 1
         return (
-            entries >= self._config.compaction_entries_min
-            or extent.record_bytes >= self._config.compaction_bytes_min
+            entries >= self.config.compaction_entries_min
+            or extent.record_bytes >= self.config.compaction_bytes_min
         )

@@ -6,6 +6,7 @@ edge's uploads; all of them ask the same `DiskReserve`.
 """
 
 import asyncio
+import dataclasses
 import logging
 import math
 import time
@@ -24,6 +25,7 @@ _POLL_INTERVAL_S = 0.5
 _SPARE_INTERVAL_S = 5.0
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class DiskWatch:
     """Reports free disk space, and recreates the file that reserves space for emergencies after a
     full disk has used it up.
@@ -31,18 +33,12 @@ class DiskWatch:
     Runs in the core's event loop.
     """
 
-    def __init__(
-        self,
-        *,
-        space: DiskReserve,
-        host: RaftHost,
-        metrics: ClusterMetrics,
-        monotonic: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._space = space
-        self._host = host
-        self._metrics = metrics
-        self._monotonic = monotonic
+    space: DiskReserve
+    host: RaftHost
+    metrics: ClusterMetrics
+    monotonic: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
         self._last_reported = (False, False)
         self._spare_renewed_at = float("-inf")
 
@@ -56,26 +52,26 @@ class DiskWatch:
         """Updates the metrics of free disk space, and recreates the file that reserves space for
         emergencies if it is missing.
         """
-        low, full = self._space.low(), self._space.full()
-        free_inodes = self._space.free_inodes()
-        self._metrics.disk_free_bytes.set(self._space.free_bytes())
-        self._metrics.disk_free_inodes.set(math.inf if free_inodes is None else free_inodes)
-        self._metrics.disk_low.set(low)
-        self._metrics.disk_full.set(full)
+        low, full = self.space.low(), self.space.full()
+        free_inodes = self.space.free_inodes()
+        self.metrics.disk_free_bytes.set(self.space.free_bytes())
+        self.metrics.disk_free_inodes.set(math.inf if free_inodes is None else free_inodes)
+        self.metrics.disk_low.set(low)
+        self.metrics.disk_full.set(full)
         if (low, full) != self._last_reported:
             self._last_reported = (low, full)
-            self._host.space_changed()
+            self.host.space_changed()
             self._log_change(low, full)
-        if self._space.lacks_spare():
+        if self.space.lacks_spare():
             await self._renew_spare()
 
     async def _renew_spare(self) -> None:
-        now = self._monotonic()
+        now = self.monotonic()
         if now < self._spare_renewed_at + _SPARE_INTERVAL_S:
             return
         self._spare_renewed_at = now
         try:
-            await asyncio.to_thread(self._space.renew_spare)
+            await asyncio.to_thread(self.space.renew_spare)
         except OSError as error:
             log.warning(
                 "could not allocate the disk's emergency space; will retry",
@@ -83,13 +79,13 @@ class DiskWatch:
             )
 
     def _log_change(self, low: bool, full: bool) -> None:
-        free_inodes = self._space.free_inodes()
+        free_inodes = self.space.free_inodes()
         details = fields(
-            free_bytes=self._space.free_bytes(),
-            reserve_bytes=self._space.reserve_bytes,
+            free_bytes=self.space.free_bytes(),
+            reserve_bytes=self.space.reserve_bytes,
             free_inodes="not limited" if free_inodes is None else free_inodes,
         )
-        key = INODES_KEY if self._space.lack() == "inodes" else RESERVE_KEY
+        key = INODES_KEY if self.space.lack() == "inodes" else RESERVE_KEY
         if full:
             log.error(
                 f"the disk is full: nothing is written until there is more than half of {key}; "

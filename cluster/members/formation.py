@@ -111,28 +111,24 @@ class FormationPlan:
         return hashlib.sha256(text.encode()).digest()
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Formation:
     """Makes a starting node found a cluster, join one, or rejoin after the loss of its disk."""
 
-    def __init__(
-        self,
-        identity: NodeIdentity,
-        data_dir: Path,
-        plan: FormationPlan,
-        calls: PeerCalls,
-    ) -> None:
-        self.identity = identity
+    identity: NodeIdentity
+    data_dir: Path
+    plan: FormationPlan
+    calls: PeerCalls
+
+    def __post_init__(self) -> None:
         self.phase = NodePhase.FORMING
-        self._data_dir = data_dir
-        self._plan = plan
-        self._calls = calls
         self._last_logged: object = None
         self._callers: list[PeerAddress] = []
         # Until they answer: only some attempts show the cause, because both sides hang up.
         self._of_another_ca: set[PeerAddress] = set()
         self._read_secret = ExternalCall("cluster.bootstrap_secret_file", self._secret)
         self._former = self._read_marker()
-        if identity.formed:
+        if self.identity.formed:
             self._refuse_disk_of_another_cluster()
             self._write_marker()  # a crash may have come between the two
 
@@ -144,10 +140,10 @@ class Formation:
             replica_id=self.identity.replica_id,
             cluster_id=self.identity.cluster_id,
             configuration=self.identity.founding,
-            peer_address=self._plan.peer_address,
-            level=self._plan.level,
+            peer_address=self.plan.peer_address,
+            level=self.plan.level,
             former_cluster_id="" if formed else self._former,
-            founding_digest=b"" if formed else self._plan.digest,
+            founding_digest=b"" if formed else self.plan.digest,
             boot_nonce=self.identity.boot.nonce,
         )
 
@@ -173,10 +169,10 @@ class Formation:
     def _secret(self) -> bytes:
         """Reads the bootstrap secret. Empty without it, since an operator may delete it once the
         cluster is formed. Blocks."""
-        if self._plan.secret_file is None:
+        if self.plan.secret_file is None:
             return b""
         try:
-            return read_bootstrap_secret(self._plan.secret_file).value
+            return read_bootstrap_secret(self.plan.secret_file).value
         except ConfigError as error:
             log.debug("cannot read the bootstrap secret", extra=fields(error=str(error)))
             return b""
@@ -184,7 +180,7 @@ class Formation:
     async def run(self) -> NodeIdentity:
         """Founds, joins or rejoins a cluster; waits for the other members without a timeout."""
         while not self.identity.formed:
-            if self._plan.bootstrap:
+            if self.plan.bootstrap:
                 await self._begin({self.identity.node: self.describe()})
                 continue
             answers = await self._ask(self.configured_peers())
@@ -204,7 +200,7 @@ class Formation:
         The list may name a founder by another address than the founder advertises. That founder
         recognizes its own answer.
         """
-        plan, own = self._plan, self.identity.replica_id
+        plan, own = self.plan, self.identity.replica_id
         hears_itself = any(answer.replica_id == own for answer in answers.values())
         return bool(plan.expect) and plan.peer_address not in plan.contacts and not hears_itself
 
@@ -230,7 +226,7 @@ class Formation:
             by_name[answer.node] = answer
 
         foreign = [peer.address for peer in silent if peer in self._of_another_ca]
-        if foreign and self._plan.expect and not self._former:
+        if foreign and self.plan.expect and not self._former:
             self._log_once(
                 f"waiting for members, which have certificates from another CA; {SHARE_ONE_INIT}",
                 level=logging.WARNING,
@@ -242,12 +238,12 @@ class Formation:
             self._log_once(
                 "waiting for members; "
                 "cluster.join does not name this node, so it will not found a cluster",
-                address=self._plan.peer_address,
+                address=self.plan.peer_address,
                 silent=",".join(peer.address for peer in silent),
             )
             return {}
 
-        if silent or not (self._plan.peers or self._plan.expect):
+        if silent or not (self.plan.peers or self.plan.expect):
             self._log_once(
                 "waiting for members; if these are gone, name one that runs in cluster.peers or "
                 "cluster.join",
@@ -255,8 +251,8 @@ class Formation:
             )
             return {}
 
-        different = [n for n, a in by_name.items() if a.founding_digest != self._plan.digest]
-        if different or (self._plan.expect and len(by_name) != self._plan.expect):
+        different = [n for n, a in by_name.items() if a.founding_digest != self.plan.digest]
+        if different or (self.plan.expect and len(by_name) != self.plan.expect):
             self._log_once(
                 "waiting for members with matching settings: cluster.join and "
                 "cluster.bootstrap_expect must be the same on all founding nodes, and include "
@@ -274,9 +270,9 @@ class Formation:
         founding = FoundingRecord(
             str(uuid.uuid4()), frozenset(f.replica_id for f in founders.values())
         )
-        if self._plan.record is None:
+        if self.plan.record is None:
             self._refuse_to_found_again(founders.values())
-        elif allowed := await self._consult(self._plan.record, founding, founders, fill=is_first):
+        elif allowed := await self._consult(self.plan.record, founding, founders, fill=is_first):
             founding = allowed
         else:
             await asyncio.sleep(_RECORD_INTERVAL_S)
@@ -327,8 +323,8 @@ class Formation:
         """Raises FatalError if the disk and the certificates' marker name different clusters."""
         if self._former and self._former != self.identity.cluster_id:
             raise FatalError(
-                f"{self._data_dir} belongs to cluster {self.identity.cluster_id}, but this node "
-                f"belongs to cluster {self._former} ({self._plan.marker} says so)",
+                f"{self.data_dir} belongs to cluster {self.identity.cluster_id}, but this node "
+                f"belongs to cluster {self._former} ({self.plan.marker} says so)",
                 unchanged=True,
                 next_step="put the right disk in; "
                 f"or, to come back as a new replica, {advice_to_empty(needs_majority=True)}; then, "
@@ -353,13 +349,13 @@ class Formation:
                     unchanged=True,
                     next_step="restore the data directory, or join a member that has its disk "
                     "([cluster] join, rejoin_empty = true). To give up everything that was stored, "
-                    f"remove the file {self._plan.marker} on every node",
+                    f"remove the file {self.plan.marker} on every node",
                     exit_code=FatalError.EXIT_CONFIG,
                 )
 
     def configured_peers(self) -> list[PeerAddress]:
         """Returns the addresses of the other nodes that this node's configuration file lists."""
-        plan = self._plan
+        plan = self.plan
         if plan.peers:
             own = self.identity.node
             return [PeerAddress(n, a) for n, a in sorted(plan.peers.items()) if n != own]
@@ -373,7 +369,7 @@ class Formation:
             node=self.identity.node, replica_id=self.identity.replica_id
         )
         results = await asyncio.gather(
-            *(self._calls.identify(peer, request, _CALL_TIMEOUT_S) for peer in others),
+            *(self.calls.identify(peer, request, _CALL_TIMEOUT_S) for peer in others),
             return_exceptions=True,
         )
         answers: dict[PeerAddress, peer_pb2.IdentifyResponse] = {}
@@ -398,7 +394,7 @@ class Formation:
 
     def _found(self, cluster_id: str, members: Mapping[str, peer_pb2.IdentifyResponse]) -> None:
         addresses = {name: answer.peer_address for name, answer in members.items()}
-        addresses.update(self._plan.peers)  # what all nodes were told wins
+        addresses.update(self.plan.peers)  # what all nodes were told wins
         founding = log_pb2.Configuration(
             replicas=[
                 voter(name, members[name].replica_id, addresses[name]) for name in sorted(members)
@@ -423,7 +419,7 @@ class Formation:
                 log.info("cluster joined", extra=fields(cluster=member.cluster_id))
                 return
 
-        plan = self._plan
+        plan = self.plan
         proof = self._proof_of_a_new_name(members.values(), is_later=is_later)
         joins_by_contacts = bool(plan.contacts) and not plan.expect and not self._former
         new_here = bool(proof) or joins_by_contacts
@@ -451,7 +447,7 @@ class Formation:
         """Returns the proof for joining by the bootstrap secret; empty if this node must not. With
         a record even a founder may: nobody edits one pod's configuration after a restore or a
         recovery."""
-        plan = self._plan
+        plan = self.plan
         if not plan.expect or not (is_later or plan.record) or self._former:
             return b""
         if self._has_other_replica(members) or len({one.cluster_id for one in members}) > 1:
@@ -477,7 +473,7 @@ class Formation:
             self.phase = NodePhase.WAITS_FOR_ADD
             message = (
                 "this node is no member of the cluster, and waits; on a member: quorepo node add "
-                f"{node} --peer-address {self._plan.peer_address}"
+                f"{node} --peer-address {self.plan.peer_address}"
             )
         self._log_once(
             message,
@@ -500,11 +496,11 @@ class Formation:
         request = peer_pb2.RejoinRequest(
             node=self.identity.node,
             replica_id=self.identity.replica_id,
-            peer_address=self._plan.peer_address,
-            level=self._plan.level,
+            peer_address=self.plan.peer_address,
+            level=self.plan.level,
             secret_proof=proof,
             # The members that were heard may be behind, and know no replica of this name yet.
-            only_new_name=bool(proof) and not self._plan.rejoin_empty,
+            only_new_name=bool(proof) and not self.plan.rejoin_empty,
         )
         failpoint("formation.before_rejoining")
         reasons = []
@@ -512,7 +508,7 @@ class Formation:
             if asked_for_by and member.cluster_id not in asked_for_by:
                 continue
             try:
-                answer = await self._calls.rejoin(peer, request, 10.0)
+                answer = await self.calls.rejoin(peer, request, 10.0)
             except (grpc.RpcError, OSError, TimeoutError) as error:
                 details = error.details() if isinstance(error, grpc.aio.AioRpcError) else error
                 reasons.append(f"{peer}: {str(details)[:200]}")
@@ -543,21 +539,21 @@ class Formation:
 
     def _join(self, cluster_id: str, founding: log_pb2.Configuration) -> None:
         joined = self.identity.joined(cluster_id, founding)
-        joined.save(self._data_dir)  # durable before anyone may count on it
+        joined.save(self.data_dir)  # durable before anyone may count on it
         self.identity = joined
         failpoint("formation.before_marker")
         self._write_marker()
 
     def _read_marker(self) -> str:
-        if self._plan.marker is None:
+        if self.plan.marker is None:
             return ""
         try:
-            return self._plan.marker.read_text(encoding="utf-8").strip()
+            return self.plan.marker.read_text(encoding="utf-8").strip()
         except FileNotFoundError:
             return ""
 
     def _write_marker(self) -> None:
-        marker = self._plan.marker
+        marker = self.plan.marker
         if marker is not None and self._former != self.identity.cluster_id:
             self._former = self.identity.cluster_id
             write_durably(marker, f"{self._former}\n".encode())

@@ -45,29 +45,23 @@ class MemberAnswer:
         return now <= self.asked_at + _FRESH_S + 2 * self.round_trip_s
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class MemberWatch:
     """Polls the other members, and keeps the latest status of each.
 
     Runs in the core's event loop.
     """
 
-    def __init__(
-        self,
-        cluster_id: str,
-        clients: PeerClients,
-        others: Callable[[], Sequence[PeerAddress]],
-        applied_index: Callable[[int], int],
-        round_trips: Gauge,
-        monotonic: Callable[[], float] = time.monotonic,
-    ) -> None:
+    cluster_id: str
+    clients: PeerClients
+    others: Callable[[], Sequence[PeerAddress]]
+    applied_index: Callable[[int], int]
+    round_trips: Gauge
+    monotonic: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
         self.answers: dict[str, MemberAnswer] = {}
         self._misses = collections.Counter[str]()  # the calls in a row that got no answer
-        self._cluster_id = cluster_id
-        self._clients = clients
-        self._others = others
-        self._applied_index = applied_index
-        self._round_trips = round_trips
-        self._monotonic = monotonic
         # By group: commit indexes that are not applied here yet, and when each was first heard.
         self._commits: dict[int, collections.deque[tuple[int, float]]] = {}
         # By node and group: its last report, and the index that was applied here at that time.
@@ -81,7 +75,7 @@ class MemberWatch:
         tasks: dict[PeerAddress, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:
-                others = set(self._others())
+                others = set(self.others())
                 for peer in tasks.keys() - others:
                     tasks.pop(peer).cancel()
                     del self._misses[peer.node]
@@ -102,7 +96,7 @@ class MemberWatch:
 
     def fresh_conditions(self) -> dict[str, core_pb2.CoreCondition]:
         """Returns the health measurements that members have reported recently, by name."""
-        now = self._monotonic()
+        now = self.monotonic()
         answers = self.answers.items()
         return {name: one.status.condition for name, one in answers if one.is_fresh(now)}
 
@@ -113,9 +107,9 @@ class MemberWatch:
     def lag_s(self) -> float:
         """Returns for how long this node has known of a commit that it has not applied."""
         for group, commits in self._commits.items():
-            while commits and commits[0][0] <= self._applied_index(group):
+            while commits and commits[0][0] <= self.applied_index(group):
                 commits.popleft()
-        now = self._monotonic()
+        now = self.monotonic()
         return now - min((c[0][1] for c in self._commits.values() if c), default=now)
 
     def note_commits(self, status: core_pb2.CoreStatus) -> None:
@@ -126,7 +120,7 @@ class MemberWatch:
         for group in status.groups:
             commits = self._commits.setdefault(group.group, collections.deque())
             if not commits or (commits[-1][0] < group.commit_index and len(commits) < _COMMITS_MAX):
-                commits.append((group.commit_index, self._monotonic()))
+                commits.append((group.commit_index, self.monotonic()))
 
     def advanced_at(self, node: str, group: int) -> float:
         """Returns when a member that is catching up last reported progress."""
@@ -137,36 +131,36 @@ class MemberWatch:
         for now in status.groups:
             key = status.node, now.group
             before, applied_index = self._reports.get(key, (now, 0))
-            self._reports[key] = now, self._applied_index(now.group)
+            self._reports[key] = now, self.applied_index(now.group)
             if (
                 now.fetching
                 or before.catch_up.bytes_done < now.catch_up.bytes_done
                 or before.last_index < now.last_index < applied_index
             ):
-                self._advanced_at[key] = self._monotonic()
+                self._advanced_at[key] = self.monotonic()
 
     async def _follow(self, peer: PeerAddress) -> None:
         samples: collections.deque[float] = collections.deque(maxlen=_SAMPLES_MAX)
         while True:
-            began = self._monotonic()
+            began = self.monotonic()
             try:
-                status = await self._clients.status(peer, core_pb2.CoreStatusRequest(), _TIMEOUT_S)
+                status = await self.clients.status(peer, core_pb2.CoreStatusRequest(), _TIMEOUT_S)
             except grpc.RpcError:  # health reports a silent member
                 samples.clear()
                 self._forget(peer.node)
                 self._misses[peer.node] += 1
             else:
                 del self._misses[peer.node]
-                samples.append(self._monotonic() - began)
-                if status.cluster_id == self._cluster_id:
+                samples.append(self.monotonic() - began)
+                if status.cluster_id == self.cluster_id:
                     self.note_commits(status)
                     self.note_progress(status)
                 if len(samples) >= _SAMPLES_MIN:
                     self.answers[peer.node] = MemberAnswer(status, min(samples), began)
-                    self._round_trips.labels(peer.node).set(min(samples))
+                    self.round_trips.labels(peer.node).set(min(samples))
             is_new = 0 < len(samples) < _SAMPLES_MIN
             await asyncio.sleep(_FIRST_INTERVAL_S if is_new else INTERVAL_S)
 
     def _forget(self, node: str) -> None:
         if self.answers.pop(node, None) is not None:
-            self._round_trips.remove(node)
+            self.round_trips.remove(node)

@@ -8,6 +8,7 @@ node's own check.
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -121,37 +122,26 @@ class PackFetcher(Protocol):
         ...
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class StagedPackGate:
     """Holds a log entry back until this node durably has its packs, and fetches the missing ones.
 
     Implements `raft.interface.PackGate`.
     """
 
-    def __init__(
-        self,
-        held: DurablePacks,
-        fetcher: PackFetcher,
-        loop: asyncio.AbstractEventLoop,
-        sources: Callable[[int, str], Sequence[PeerAddress]],
-        *,
-        checks: ReplacementChecks,
-        level: int,
-        packs_arrived: Callable[[int], None],
-        await_space: Callable[[int], Awaitable[None]] | None,
-    ) -> None:
-        """`sources(group, from_replica)` gives peers to ask, the best one first.
+    held: DurablePacks
+    fetcher: PackFetcher
+    loop: asyncio.AbstractEventLoop
+    # `sources(group, from_replica)` gives peers to ask, the best one first.
+    sources: Callable[[int, str], Sequence[PeerAddress]]
+    _: dataclasses.KW_ONLY
+    checks: ReplacementChecks
+    level: int
+    packs_arrived: Callable[[int], None]  # makes Raft look at the group's waiting entries again
+    # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
+    await_space: Callable[[int], Awaitable[None]] | None
 
-        `packs_arrived(group)` makes Raft look at the group's waiting entries again.
-        """
-        self._held = held
-        self._fetcher = fetcher
-        self._loop = loop
-        self._sources = sources
-        self._packs_arrived = packs_arrived
-        # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
-        self._await_space = await_space
-        self._checks = checks
-        self._level = level
+    def __post_init__(self) -> None:
         self._running: dict[bytes, asyncio.Task[None]] = {}
         self._lfs_fetches = asyncio.Semaphore(_LFS_FETCHES_MAX)
         self._small_lfs_fetches = asyncio.Semaphore(_SMALL_LFS_FETCHES_MAX)
@@ -161,25 +151,25 @@ class StagedPackGate:
         """Returns the packs that must be fetched or verified before the entry may be appended."""
         # A command without packs is the common case in the directory; parsing costs about 5 us.
         command = decode_command(data)
-        if level_of(command) > self._level:
+        if level_of(command) > self.level:
             raise FatalError(
                 f"a log entry needs level {level_of(command)}, and this program knows level "
-                f"{self._level}: start a newer quorepo on this node",
+                f"{self.level}: start a newer quorepo on this node",
                 exit_code=FatalError.EXIT_CONFIG,
             )
         for pack in inline_packs_of(command):
-            self._held.expect(group, pack.digest)
+            self.held.expect(group, pack.digest)
         needs = [
-            n for n in pack_needs(command) if not self._held.has(group, n.digest, n.repository_id)
+            n for n in pack_needs(command) if not self.held.has(group, n.digest, n.repository_id)
         ]
         replacement = replacement_of(command)
         if needs or replacement is None:
             return needs
-        if self._checks.passed(group, replacement):
+        if self.checks.passed(group, replacement):
             return ()
         lost = next((d for d in replacement.removed if self._is_lost(group, d)), b"")
         if not lost:
-            self._loop.call_soon_threadsafe(self._start_check, group, replacement)
+            self.loop.call_soon_threadsafe(self._start_check, group, replacement)
         return [UncheckedReplacement(replacement.repository_id, lost, b"", 0, 0)]
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
@@ -197,19 +187,19 @@ class StagedPackGate:
         return may_use_reserve(decode_command(data))
 
     def _is_lost(self, group: int, digest: bytes) -> bool:
-        return (group, digest) in self._lost and not self._held.has(group, digest)
+        return (group, digest) in self._lost and not self.held.has(group, digest)
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
         """Starts fetching the packs in the background. Thread-safe."""
-        self._loop.call_soon_threadsafe(self._start, group, list(needs), from_replica)
+        self.loop.call_soon_threadsafe(self._start, group, list(needs), from_replica)
 
     def _start(self, group: int, needs: list[PackNeed], from_replica: str) -> None:
         for need in needs:
             if isinstance(need, UncheckedReplacement):
                 continue  # its check began when it was found missing
-            if need.digest in self._running or self._held.has(group, need.digest):
+            if need.digest in self._running or self.held.has(group, need.digest):
                 continue
-            task = self._loop.create_task(self._fetch(group, need, from_replica))
+            task = self.loop.create_task(self._fetch(group, need, from_replica))
             self._running[need.digest] = task
             task.add_done_callback(functools.partial(self._ended, need.digest))
 
@@ -221,8 +211,8 @@ class StagedPackGate:
         slots = self._lfs_fetches if need.pack_bytes > SMALL_BYTES_MAX else self._small_lfs_fetches
         try:
             async with slots if lfs_oid(need.digest) else contextlib.nullcontext():
-                sources = self._sources(group, from_replica)
-                await self._fetcher.fetch(sources, pack_header(group, need))
+                sources = self.sources(group, from_replica)
+                await self.fetcher.fetch(sources, pack_header(group, need))
         except PackLost as error:
             log.error(
                 "no node has a pack that the log names",
@@ -233,27 +223,27 @@ class StagedPackGate:
         except QuorepoError as error:
             # The leader sends the entry again with its next heartbeat, and the fetch restarts.
             log.warning("could not fetch a pack", extra=fields(pack=need.digest, error=str(error)))
-            if isinstance(error, StorageFull) and self._await_space is not None:
+            if isinstance(error, StorageFull) and self.await_space is not None:
                 with contextlib.suppress(Unavailable):  # the next fetch reports it again
-                    await self._await_space(need.pack_bytes + need.index_bytes)
+                    await self.await_space(need.pack_bytes + need.index_bytes)
             await asyncio.sleep(_RETRY_INTERVAL_S)
             return
-        self._packs_arrived(group)
+        self.packs_arrived(group)
 
     def _start_check(self, group: int, replacement: Replacement) -> None:
-        if any(d in self._running and not self._held.has(group, d) for d in replacement.removed):
+        if any(d in self._running and not self.held.has(group, d) for d in replacement.removed):
             # The entry was only looked ahead at, and packs that it removes are on their way: it
             # would be checked against a part of them, and again when its turn comes.
             return
         name = replacement.SerializeToString(deterministic=True)
         if name not in self._running:
-            task = self._loop.create_task(self._check(group, replacement))
+            task = self.loop.create_task(self._check(group, replacement))
             self._running[name] = task
             task.add_done_callback(functools.partial(self._ended, name))
 
     async def _check(self, group: int, replacement: Replacement) -> None:
         try:
-            await self._checks.check(group, replacement, at_gate=True)
+            await self.checks.check(group, replacement, at_gate=True)
         except Unavailable as error:
             log.info("replacement not checked yet", extra=fields(group=group, error=str(error)))
             await asyncio.sleep(_RETRY_INTERVAL_S)
@@ -267,9 +257,9 @@ class StagedPackGate:
             # may only be about to apply that push, and all writes would wait for the whole pause.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_REFUSED_INTERVAL_S):
-                    await self._checks.wait_until_outdated(group, replacement)
+                    await self.checks.wait_until_outdated(group, replacement)
             return
-        self._packs_arrived(group)
+        self.packs_arrived(group)
 
     async def close(self) -> None:
         """Cancels the running fetches and checks; the sweep later deletes their partial files."""

@@ -71,39 +71,31 @@ class _Known:
             self.missing_bytes -= location.pack_bytes + location.index_bytes
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class PackRepair:
     """Finds packs that this node should have but lacks, and fetches them from other nodes.
 
     Runs in the core's event loop.
     """
 
-    def __init__(
-        self,
-        *,
-        layouts: Mapping[int, GroupLayout],
-        held: DurablePacks,
-        packs: PackReceiver,
-        files: FileThreads,
-        sources: Callable[[int, str], Sequence[PeerAddress]],
-        bytes_per_s: int,
-        interval_s: float,
-        metrics: ClusterMetrics,
-    ) -> None:
-        """`sources(group, "")` gives the other replicas that store packs."""
-        self._layouts = dict(layouts)
-        self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
-        self._held = held
-        self._packs = packs
-        self._files = files
-        self._sources = sources
-        self._pace = RateLimit(bytes_per_s)
-        self._interval_s = interval_s
-        self._metrics = metrics
+    layouts: Mapping[int, GroupLayout]
+    held: DurablePacks
+    packs: PackReceiver
+    files: FileThreads
+    # `sources(group, "")` gives the other replicas that store packs.
+    sources: Callable[[int, str], Sequence[PeerAddress]]
+    bytes_per_s: int
+    interval_s: float
+    metrics: ClusterMetrics
+
+    def __post_init__(self) -> None:
+        self._readers = {group: StateReader(layout) for group, layout in self.layouts.items()}
+        self._pace = RateLimit(self.bytes_per_s)
         self._known: dict[int, _Known] = {}
         self._counted: dict[int, tuple[int, int]] = {}  # the state that each total is of
         self._asked = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
-        held.on_lost = self._scan_soon
+        self.held.on_lost = self._scan_soon
 
     def describe(self, group: core_pb2.CoreGroupStatus) -> None:
         """Adds the number and size of the missing packs to a group's status."""
@@ -124,14 +116,14 @@ class PackRepair:
                 self._asked.clear()
                 if due:
                     scan_at = loop.time() + _POLL_INTERVAL_S
-                for group in self._layouts:
+                for group in self.layouts:
                     if due:
                         await self.scan(group, is_urgent=is_asked)
                     else:
                         await self._count(group)
                         await self._fetch_missing(group)
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._asked.wait(), self._interval_s)
+                    await asyncio.wait_for(self._asked.wait(), self.interval_s)
         finally:
             self.close()
 
@@ -184,7 +176,7 @@ class PackRepair:
     async def _fetch_missing(self, group: int) -> None:
         """Fetches the packs that are recorded as missing."""
         known = self._known.get(group, _Known())
-        gauge = self._metrics.packs_missing.labels(group)
+        gauge = self.metrics.packs_missing.labels(group)
         gauge.set(len(known.missing))
         if not known.missing:
             return
@@ -206,7 +198,7 @@ class PackRepair:
                 gauge.set(len(self._known[group].missing))  # a newer look may have ended meanwhile
 
     def _missing_among(self, group: int, locations: Iterable[PackLocation]) -> list[PackLocation]:
-        layout = self._layouts[group]
+        layout = self.layouts[group]
         absent = [location for location in locations if not _there(layout, location, deleted=False)]
         # A pack that a transaction took out meanwhile is not missing, nor is one whose repository
         # was deleted or taken back.
@@ -225,10 +217,10 @@ class PackRepair:
         header = pack_header(group, location)
         outcome = "failed"
         try:
-            if not await self._files.write(self._put_in_place, group, location):
-                self._held.discard(group, location.digest)
-                await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
-                if not await self._files.write(self._put_in_place, group, location):
+            if not await self.files.write(self._put_in_place, group, location):
+                self.held.discard(group, location.digest)
+                await self.packs.fetch(self.sources(group, ""), header, pace=self._pace)
+                if not await self.files.write(self._put_in_place, group, location):
                     raise Unavailable("the pack was fetched, but its repository moved meanwhile")
             outcome = "restored"
             await self._in_thread(self._take_back_if_gone, group, location)
@@ -238,7 +230,7 @@ class PackRepair:
                 extra=fields(group=group, pack=location.digest.hex(), error=str(error)),
             )
         finally:
-            self._metrics.packs_repaired.labels(group, outcome).inc()
+            self.metrics.packs_repaired.labels(group, outcome).inc()
         if outcome == "restored":
             log.info(
                 "a missing pack is back", extra=fields(group=group, pack=location.digest.hex())
@@ -249,7 +241,7 @@ class PackRepair:
         """Gives a repository its pack, from quarantine or from another repository. Returns False if
         the pack is absent or damaged, or the repository is being deleted or undeleted."""
         failpoint("repair.before_promote")
-        layout = self._layouts[group]
+        layout = self.layouts[group]
         if lfs_oid(location.digest):  # a fetch puts it in its only place
             return _there(layout, location, deleted=False)
 
@@ -270,7 +262,7 @@ class PackRepair:
                 raise
             note_unreadable(layout, location.digest)
             return False
-        self._held.add(group, location.digest)
+        self.held.add(group, location.digest)
         return True
 
     def _take_back_if_gone(self, group: int, location: PackLocation) -> None:
@@ -279,7 +271,7 @@ class PackRepair:
         if lfs_oid(location.digest):
             return  # the sweep finds it
         if not self._readers[group].read(lambda connection: has_pack(connection, *key)):
-            retire_packs(self._layouts[group], [key])
+            retire_packs(self.layouts[group], [key])
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)

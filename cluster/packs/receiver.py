@@ -7,6 +7,7 @@ arrivals, because they share the disk's space, and a fetch gives way to a staged
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import hashlib
 import logging
@@ -77,38 +78,25 @@ _GROWN_POLL_S = 0.01
 _PULL_REPORT_S = 1.0
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class PackReceiver:
     """Receives and fetches packs, and stores them durably. Runs in the core's event loop."""
 
-    def __init__(
-        self,
-        *,
-        links: PeerLinks,
-        files: FileThreads,
-        layouts: Mapping[int, GroupLayout],
-        held: DurablePacks,
-        metrics: ClusterMetrics,
-        limits: PackLimits,
-        rng: random.Random | None = None,
-        check_replacement: Callable[[peer_pb2.PackHeader], Awaitable[None]] | None,
-        check_space: Callable[[int], None],
-        reclaim_space: Callable[[int], Awaitable[None]] | None,
-    ) -> None:
-        """`check_replacement(header)` returns once a staged pack that is to replace others was
-        found right, and raises a QuorepoError otherwise; with None such packs are refused.
-        `reclaim_space(size)` returns when so many bytes were freed, or cannot be. It is None if
-        this node frees nothing.
-        """
-        self._links = links
-        self._layouts = dict(layouts)
-        self._held = held
-        self._metrics = metrics
-        self._files = files
-        self._limits = limits
-        self._rng = rng or random.Random()  # noqa: S311 - jitter, not a secret
-        self._check_replacement = check_replacement
-        self._check_space = check_space  # raises StorageFull when so many bytes may not come in
-        self._reclaim_space = reclaim_space
+    links: PeerLinks
+    files: FileThreads
+    layouts: Mapping[int, GroupLayout]
+    held: DurablePacks
+    metrics: ClusterMetrics
+    limits: PackLimits
+    rng: random.Random = dataclasses.field(default_factory=random.Random)  # for jitter
+    # Returns once a staged pack that is to replace others was found right, and raises a
+    # QuorepoError otherwise. With None such packs are refused.
+    check_replacement: Callable[[peer_pb2.PackHeader], Awaitable[None]] | None
+    check_space: Callable[[int], None]  # raises StorageFull when so many bytes may not come in
+    # Returns when so many bytes were freed, or cannot be. None if this node frees nothing.
+    reclaim_space: Callable[[int], Awaitable[None]] | None
+
+    def __post_init__(self) -> None:
         self.lacks_space: set[int] = set()  # groups whose last pack had no space on this disk
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
         self._coming: set[IncomingPack] = set()
@@ -118,7 +106,7 @@ class PackReceiver:
         self._fetched_at: dict[int, float] = {}  # by group
         # Once glibc has freed a block of this size, it keeps smaller blocks for reuse. Without
         # that, each chunk gets fresh pages, which is a fifth of a transfer's CPU.
-        bytes(8 * self._limits.batch_bytes)
+        bytes(8 * self.limits.batch_bytes)
 
     # ---- files that are on this disk or in memory
 
@@ -127,19 +115,19 @@ class PackReceiver:
 
         Raises NotFound when it is not there with the announced sizes.
         """
-        check_header(header, self._limits.pack_bytes_max)
-        if self._held.has(header.group, header.digest, header.repository_id):
+        check_header(header, self.limits.pack_bytes_max)
+        if self.held.has(header.group, header.digest, header.repository_id):
             return
-        async with reading(self._files, self._layouts, header):
-            self._held.add(header.group, header.digest)
+        async with reading(self.files, self.layouts, header):
+            self.held.add(header.group, header.digest)
 
     async def keep(self, header: peer_pb2.PackHeader, data: bytes) -> None:
         """Writes `data`, a pack followed by its index, durably into this node's quarantine.
 
         Raises InvalidArgument, CorruptPack, StorageFull, FatalError.
         """
-        check_header(header, self._limits.pack_bytes_max)
-        layout = layout_of(self._layouts, header.group)
+        check_header(header, self.limits.pack_bytes_max)
+        layout = layout_of(self.layouts, header.group)
         async with self._arriving(header):
             if not await self._has(layout, header):
                 async with self._incoming_pack(layout, header, "keep") as incoming:
@@ -155,7 +143,7 @@ class PackReceiver:
 
         Raises InvalidArgument, StorageFull, FatalError.
         """
-        group, layout = request.group, layout_of(self._layouts, request.group)
+        group, layout = request.group, layout_of(self.layouts, request.group)
         contents = {file.oid: file.content for file in request.files}
         size, action = sum(map(len, contents.values())), "stage_in" if from_peer else "keep"
 
@@ -164,15 +152,15 @@ class PackReceiver:
                 check_content(oid, len(content), hashlib.sha256(content).digest(), len(content))
             store_lfs_files(layout, contents)
 
-        with observe(self._metrics, action):
+        with observe(self.metrics, action):
             self._check_group_space(group, size)
             # A fetch for the gate waits for these bytes. These bytes wait for no fetch.
             keys = [(group, lfs_name(oid)) for oid in contents]
             with self._announced([key for key in keys if key not in self._arrivals]):
-                await self._files.write(store)
+                await self.files.write(store)
                 for key in keys:
-                    self._held.add(*key)
-        self._metrics.pack_bytes.labels(action).inc(size)
+                    self.held.add(*key)
+        self.metrics.pack_bytes.labels(action).inc(size)
 
     # ---- packs that a peer stages
 
@@ -188,7 +176,7 @@ class PackReceiver:
         CorruptPack, StorageFull, FatalError; nothing of the pack is left then.
         """
         try:
-            with observe(self._metrics, "stage_in") as outcome:
+            with observe(self.metrics, "stage_in") as outcome:
                 response = await self._receive(requests, sender)
                 if response.already_held:
                     outcome.word = "already_held"
@@ -211,18 +199,18 @@ class PackReceiver:
         with contextlib.ExitStack() as stack:
             begun = None
             if header.growing and not header.digest:
-                header.pack_bytes = self._limits.pack_bytes_max
-                begun = PackWriter(layout_of(self._layouts, header.group), header)
-                stack.callback(self._files.soon, begun.discard)
+                header.pack_bytes = self.limits.pack_bytes_max
+                begun = PackWriter(layout_of(self.layouts, header.group), header)
+                stack.callback(self.files.soon, begun.discard)
                 header = await self._take_in_unnamed(header.group, begun, requests, sender)
             set_logged_request(LoggedRequest(header.request_id))  # this task ends with the call
-            check_header(header, self._limits.pack_bytes_max)
+            check_header(header, self.limits.pack_bytes_max)
             already_held = await self._take_in(header, requests, sender, begun)
         if header.replacement:
             # It is stored but not yet acknowledged (cluster/DESIGN.md, invariant 7).
-            if self._check_replacement is None:
+            if self.check_replacement is None:
                 raise InvalidArgument("this node takes no packs that replace others")
-            await self._check_replacement(header)
+            await self.check_replacement(header)
         log.debug(
             "pack staged",
             extra=fields(pack=header.digest, bytes=header.pack_bytes, already_held=already_held),
@@ -241,15 +229,15 @@ class PackReceiver:
 
         def check_space(size: int) -> None:
             # The push may yet be refused, so it gets only half of the space that others leave.
-            self._check_space(size + writer.size_bytes + self._promised_bytes())
+            self.check_space(size + writer.size_bytes + self._promised_bytes())
 
         check_space(0)
-        incoming = IncomingPack(writer, self._files.write, self._limits.batch_bytes, 0, check_space)
+        incoming = IncomingPack(writer, self.files.write, self.limits.batch_bytes, 0, check_space)
         try:
-            async for request in self._links.watchdog(sender, math.inf).each(requests):
+            async for request in self.links.watchdog(sender, math.inf).each(requests):
                 if request.HasField("header") and request.header.group == group:
                     await incoming.flush()
-                    await self._files.write(writer.name, request.header)
+                    await self.files.write(writer.name, request.header)
                     return request.header
                 await incoming.feed(request.chunk)
         finally:
@@ -267,7 +255,7 @@ class PackReceiver:
 
         `begun` has the bytes that came before the header.
         """
-        layout = layout_of(self._layouts, header.group)
+        layout = layout_of(self.layouts, header.group)
         if not header.growing:
             self._interrupt_fetch(header, header.pack_bytes // 2 if begun else 0)
         async with self._arriving(header):
@@ -291,7 +279,7 @@ class PackReceiver:
         drained_bytes = 0
         async for request in requests:
             drained_bytes += len(request.chunk) + len(request.derived.data)
-            if drained_bytes > self._limits.drain_bytes_max:
+            if drained_bytes > self.limits.drain_bytes_max:
                 return
 
     # ---- fetching
@@ -310,14 +298,14 @@ class PackReceiver:
         stopped, at the next peer too. `pace` slows the arrival down. Raises PackLost,
         Unavailable, StorageFull, FatalError.
         """
-        check_header(header, self._limits.pack_bytes_max)
-        layout = layout_of(self._layouts, header.group)
+        check_header(header, self.limits.pack_bytes_max)
+        layout = layout_of(self.layouts, header.group)
         key = (header.group, header.digest)
         self._fetches.append(key)
         try:
             await self._await_streams(key)
             while not await self._fetch_unless_staged(layout, peers, header, pace):
-                await asyncio.sleep(self._limits.retry_interval_s)  # the other copy gets its turn
+                await asyncio.sleep(self.limits.retry_interval_s)  # the other copy gets its turn
                 await self._await_streams(key)
         finally:
             self._fetches.remove(key)
@@ -330,24 +318,24 @@ class PackReceiver:
 
         Raises StorageFull, Unavailable, FatalError.
         """
-        group, call = request.group, self._links.stub(peer).FetchPacks(request)
-        timeout_s = self._limits.silence_s + FETCH_BATCH_BYTES_MAX / UNARY_BYTES_PER_S_MIN
+        group, call = request.group, self.links.stub(peer).FetchPacks(request)
+        timeout_s = self.limits.silence_s + FETCH_BATCH_BYTES_MAX / UNARY_BYTES_PER_S_MIN
         try:
-            contents = list((await self._links.watchdog(peer.node, timeout_s).wait(call)).contents)
+            contents = list((await self.links.watchdog(peer.node, timeout_s).wait(call)).contents)
         except aio.AioRpcError as error:
             log.info("fetching packs one by one", extra=fields(why=error.details(), peer=peer.node))
             return None
         finally:
             call.cancel()
-        self._fetched_at[group] = self._links.received_at[peer.node] = time.monotonic()
+        self._fetched_at[group] = self.links.received_at[peer.node] = time.monotonic()
         await pace(size := sum(map(len, contents)))
         await self._await_space(functools.partial(self._check_group_space, group), size)
         packs = zip(request.packs, contents, strict=False)
-        staged = await self._files.write(stage_small, layout_of(self._layouts, group), packs)
-        self._metrics.packs.labels("fetch_in", "ok").inc(len(staged))
+        staged = await self.files.write(stage_small, layout_of(self.layouts, group), packs)
+        self.metrics.packs.labels("fetch_in", "ok").inc(len(staged))
         for digest in staged:
-            self._held.add(group, digest)
-        self._metrics.pack_bytes.labels("fetch_in").inc(size)
+            self.held.add(group, digest)
+        self.metrics.pack_bytes.labels("fetch_in").inc(size)
         return staged
 
     async def serve_pull(
@@ -373,7 +361,7 @@ class PackReceiver:
             await fetch
         finally:
             fetch.cancel()
-        if not await self._has(layout_of(self._layouts, header.group), header):
+        if not await self._has(layout_of(self.layouts, header.group), header):
             raise NotFound(f"{describe_stored_file(header.digest)} was lost here")
 
     def fetched_at(self, group: int) -> float:
@@ -395,10 +383,10 @@ class PackReceiver:
         """
         key = (header.group, header.digest)
         async with self._arriving(header):
-            if self._held.has(*key, header.repository_id):
+            if self.held.has(*key, header.repository_id):
                 return True
             try:
-                with observe(self._metrics, "fetch_in"):
+                with observe(self.metrics, "fetch_in"):
                     async with (
                         self._incoming_pack(layout, header, "fetch_in") as incoming,
                         asyncio.timeout(None) as stop,
@@ -427,7 +415,7 @@ class PackReceiver:
     async def _await_streams(self, key: tuple[int, bytes]) -> None:
         """Waits for the rest of a file that is being streamed here, but not for a slow client."""
         ends = time.monotonic() + _GROWN_WAIT_S
-        while not self._held.has(*key) and any(  # noqa: ASYNC110 - three things end the wait
+        while not self.held.has(*key) and any(  # noqa: ASYNC110 - three things end the wait
             streamed == key and (stream.is_grown or time.monotonic() < ends)
             for stream, streamed in self._streams.items()
         ):
@@ -442,10 +430,10 @@ class PackReceiver:
     ) -> None:
         problem = "no peer is known to have it"
         verdicts: dict[PeerAddress, grpc.StatusCode | None] = {}
-        for round_number in range(self._limits.fetch_rounds_max):
+        for round_number in range(self.limits.fetch_rounds_max):
             if round_number:
-                delay_s = self._limits.retry_interval_s * 2**round_number
-                await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
+                delay_s = self.limits.retry_interval_s * 2**round_number
+                await asyncio.sleep(delay_s * self.rng.uniform(0.5, 1.0))
             for peer in peers:
                 whole = not incoming.received_bytes
                 try:
@@ -475,7 +463,7 @@ class PackReceiver:
         incoming: IncomingPack,
         pace: RateLimit | None,
     ) -> None:
-        call = self._links.stub(peer).FetchPack(
+        call = self.links.stub(peer).FetchPack(
             peer_pb2.FetchPackRequest(pack=header, offset=incoming.received_bytes),
             timeout=TRANSFER_S_MAX,
         )
@@ -491,8 +479,8 @@ class PackReceiver:
 
         It also looks at the disk, because the sender will rely on this copy.
         """
-        held = self._held.has(header.group, header.digest, header.repository_id)
-        return held and await self._files.read(is_on_disk, layout, header)
+        held = self.held.has(header.group, header.digest, header.repository_id)
+        return held and await self.files.read(is_on_disk, layout, header)
 
     async def _fill(
         self,
@@ -503,16 +491,16 @@ class PackReceiver:
         pace: RateLimit | None = None,
     ) -> None:
         """Receives the rest of a pack, and its derived files, before apply can move the pack."""
-        derived = IncomingDerived(layout_of(self._layouts, header.group))
-        watchdog = self._links.watchdog(
-            sender, math.inf if header.growing else self._limits.idle_timeout_s_for(header)
+        derived = IncomingDerived(layout_of(self.layouts, header.group))
+        watchdog = self.links.watchdog(
+            sender, math.inf if header.growing else self.limits.idle_timeout_s_for(header)
         )
         try:
             async for message in watchdog.each(messages):
                 if isinstance(message, peer_pb2.StagePackRequest) and message.grown:
                     incoming.is_grown, watchdog.silent_s_max = (
                         True,
-                        self._limits.idle_timeout_s_for(header),
+                        self.limits.idle_timeout_s_for(header),
                     )
                     # This message queued behind megabytes, so a fetch may have stopped waiting.
                     self._interrupt_fetch(header, header.pack_bytes // 2)
@@ -522,15 +510,15 @@ class PackReceiver:
                 if pace is not None:
                     await pace(len(chunk) + len(message.derived.data))
                 if message.HasField("derived"):
-                    await self._files.write(derived.take, message.derived)
+                    await self.files.write(derived.take, message.derived)
                 else:
                     await incoming.feed(chunk)
             await incoming.finish()
             if derived:
-                await self._files.write(derived.stage, header.digest)
+                await self.files.write(derived.stage, header.digest)
         finally:
             if derived:
-                await self._files.write(derived.discard)
+                await self.files.write(derived.discard)
 
     @contextlib.asynccontextmanager
     async def _arriving(self, header: peer_pb2.PackHeader) -> AsyncIterator[None]:
@@ -565,12 +553,12 @@ class PackReceiver:
             self._check_group_space, header.group
         )
         if header.growing:  # no entry waits for the file, so a refusal is not this replica's state
-            check_space = self._check_space
+            check_space = self.check_space
         missing_bytes = size - (begun.size_bytes if begun else 0)
         await self._await_space(check_space, missing_bytes)
         writer = begun or writer_for(layout, header)
         incoming = IncomingPack(
-            writer, self._files.write, self._limits.batch_bytes, missing_bytes, check_space
+            writer, self.files.write, self.limits.batch_bytes, missing_bytes, check_space
         )
         if header.growing:  # a slow client must not keep space from the pushes
             self._streams[incoming] = header.group, header.digest
@@ -578,13 +566,13 @@ class PackReceiver:
             self._coming.add(incoming)
         try:
             yield incoming
-            self._held.add(header.group, header.digest)
-            self._metrics.pack_bytes.labels(action).inc(size)
+            self.held.add(header.group, header.digest)
+            self.metrics.pack_bytes.labels(action).inc(size)
         finally:
             self._coming.discard(incoming)
             self._streams.pop(incoming, None)
             incoming.abandon()
-            self._files.soon(writer.discard)  # harmless after `finish`
+            self.files.soon(writer.discard)  # harmless after `finish`
 
     async def _await_space(self, check_space: Callable[[int], None], size: int) -> None:
         def needed_bytes() -> int:
@@ -594,9 +582,9 @@ class PackReceiver:
         try:
             check_space(needed_bytes())
         except StorageFull:
-            if self._reclaim_space is None:
+            if self.reclaim_space is None:
                 raise
-            await self._reclaim_space(needed_bytes())
+            await self.reclaim_space(needed_bytes())
             check_space(needed_bytes())
 
     def _promised_bytes(self) -> int:
@@ -604,5 +592,5 @@ class PackReceiver:
 
     def _check_group_space(self, group: int, size_bytes: int) -> None:
         self.lacks_space.add(group)
-        self._check_space(size_bytes)
+        self.check_space(size_bytes)
         self.lacks_space.discard(group)

@@ -111,38 +111,32 @@ def replacement_of(command: log_pb2.Command) -> Replacement | None:
             return None
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ReplacementChecks:
     """Verifies that a merged or pruned pack loses no needed object, before this node accepts it.
 
     All methods except `passed` run in the core's event loop.
     """
 
-    def __init__(
-        self,
-        layouts: Mapping[int, GroupLayout],
-        held: DurablePacks,
-        limits: StorageLimits,
-        observer: CheckObserver,
-        *,
-        cold: Callable[[], ColdPacks | None],
-        votes: Callable[[int], bool],
-    ) -> None:
-        """`cold()` returns what pins packs, or None where none is ever evicted. It is a function
-        because the tier's parts need these checks first. `votes(group)`: this node is a voter."""
-        self._layouts = dict(layouts)
-        self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
-        self._held = held
-        self._limits = limits
-        self._observer = observer
+    layouts: Mapping[int, GroupLayout]
+    held: DurablePacks
+    limits: StorageLimits
+    observer: CheckObserver
+    _: dataclasses.KW_ONLY
+    # Returns what pins packs, or None where none is ever evicted. It is a function because the
+    # tier's parts need these checks first.
+    cold: Callable[[], ColdPacks | None]
+    votes: Callable[[int], bool]  # whether this node is a voter of the group
+
+    def __post_init__(self) -> None:
+        self._readers = {group: StateReader(layout) for group, layout in self.layouts.items()}
         # False: the gate passes the entry unchecked, because its packs are evicted.
         self._passed: LRUCache[_Key, bool] = LRUCache(_PASSED_MAX)
         self._proofs: LRUCache[bytes, _Proof] = LRUCache(_PROOFS_MAX)
         self._running: dict[_Key, asyncio.Task[None]] = {}
-        self._short_checks = ReusedWorker(limits)
-        self._short_merges = ReusedWorker(limits)
+        self._short_checks = ReusedWorker(self.limits)
+        self._short_merges = ReusedWorker(self.limits)
         self._one_at_a_time = asyncio.Lock()
-        self._cold = cold
-        self._votes = votes
 
     async def close(self) -> None:
         """Cancels the running checks of merged or pruned packs, and closes the connections to the
@@ -194,7 +188,7 @@ class ReplacementChecks:
             return True
 
     def _key(self, group: int, body: Replacement) -> _Key:
-        absent = tuple(d for d in body.removed if not self._held.has(group, d, body.repository_id))
+        absent = tuple(d for d in body.removed if not self.held.has(group, d, body.repository_id))
         digest = hashlib.sha256(body.SerializeToString(deterministic=True)).digest()
         return group, type(body).__name__.encode() + digest, absent
 
@@ -244,20 +238,20 @@ class ReplacementChecks:
 
         Raises CorruptPack: it is wrong. Unavailable: no verdict yet. QuorepoError: no verdict.
         """
-        cold = self._cold()
+        cold = self.cold()
         if cold is None:
             return await self._check_once(group, body, ahead)
         async with cold.for_check(
             body.repository_id,
             body.removed,
             is_whole=isinstance(body, log_pb2.Prune),
-            may_load=not at_gate and self._votes(group),
+            may_load=not at_gate and self.votes(group),
         ) as is_here:
             if is_here:
                 return await self._check_once(group, body, ahead)
         if not at_gate:
             raise Unavailable("this learner has evicted the packs, and its check would not count")
-        self._observer.replacement_checked("evicted", 0.0)
+        self.observer.replacement_checked("evicted", 0.0)
         self._passed[self._key(group, body)] = False
         return None
 
@@ -302,7 +296,7 @@ class ReplacementChecks:
             raise Unavailable(f"a pack can't be read now: {error.message}") from error
         finally:
             seconds = time.monotonic() - started
-            self._observer.replacement_checked(outcome, seconds)
+            self.observer.replacement_checked(outcome, seconds)
             log.info(
                 "replacement checked",
                 extra=fields(
@@ -327,7 +321,7 @@ class ReplacementChecks:
         """Has a worker read every object of the new packs and compare the ids with the old packs'.
         `digests` are the packs in which a prune walks the objects that it retains."""
         repository = self._describe(group, body, digests)
-        if coming := [d for d in absent if self._held.is_expected(group, d)]:
+        if coming := [d for d in absent if self.held.is_expected(group, d)]:
             raise Unavailable(f"pack {coming[0].hex()} is in the log, and not applied here yet")
         job = CheckReplacement(
             old=frozenset(body.removed).difference(absent),
@@ -338,10 +332,10 @@ class ReplacementChecks:
         )
         sizes = [PackSize(pack.digest, pack.object_count, pack.pack_bytes) for pack in body.added]
         if retain is None and SHORT.holds(sizes):
-            await self._short_merges.run(job, repository, self._limits.worker_timeout_s)
+            await self._short_merges.run(job, repository, self.limits.worker_timeout_s)
             return
         async with self._one_at_a_time, self._worker() as pool:
-            await pool.run(job, repository, self._limits.worker_timeout_s)
+            await pool.run(job, repository, self.limits.worker_timeout_s)
         # The pack now waits as long for the checks of other replicas, so its retention restarts.
         for pack in body.added:
             staged, _ = repository.layout.quarantine_paths(pack.digest)
@@ -352,7 +346,7 @@ class ReplacementChecks:
         self, group: int, body: Replacement, digests: Sequence[bytes]
     ) -> PackSetDescription:
         object_format = object_format_of(body.object_format)
-        layout = self._layouts.get(group)
+        layout = self.layouts.get(group)
         if object_format is None or layout is None:
             raise InvalidArgument(f"object format {body.object_format} in group {group}")
         return describe(layout, body.repository_id, digests, object_format)
@@ -438,7 +432,7 @@ class ReplacementChecks:
         job = CheckPruneAgain(
             frozenset(body.removed), added, frozenset(new), news.roots, frozenset(body.lfs_files)
         )
-        await self._short_checks.run(job, repository, self._limits.worker_timeout_s)
+        await self._short_checks.run(job, repository, self.limits.worker_timeout_s)
 
     async def _changes_since(self, group: int, body: log_pb2.Prune, since: int) -> PruneChanges:
         """Returns the changes after revision `since`, once this node has the revision that the
@@ -456,7 +450,7 @@ class ReplacementChecks:
 
     @contextlib.asynccontextmanager
     async def _worker(self) -> AsyncIterator[WorkerPool]:
-        pool = WorkerPool(1, self._limits, 1)
+        pool = WorkerPool(1, self.limits, 1)
         try:
             await pool.start()
             yield pool

@@ -13,6 +13,7 @@ Reads and hashes on threads; must not hold up the event loop.
 
 import asyncio
 import contextlib
+import dataclasses
 import errno
 import functools
 import hashlib
@@ -70,47 +71,34 @@ _HEALED = ".healed.tmp"
 _HEALING = "healing"  # in damaged/: a pack is known to be damaged and was not healed yet
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class Scrubber:
     """Re-reads stored packs to verify their digests, and replaces damaged ones from other nodes.
 
     Runs in the core's event loop.
     """
 
-    def __init__(
-        self,
-        *,
-        node: str,
-        host: RaftHost,
-        layouts: Mapping[int, GroupLayout],
-        held: DurablePacks,
-        packs: PackReceiver,
-        files: FileThreads,
-        repair: PackRepair,
-        sources: Callable[[int, str], Sequence[PeerAddress]],
-        from_store: Callable[[bytes], Awaitable[bool]] | None,
-        schedule: Schedule,
-        bytes_per_s: int,
-        metrics: ClusterMetrics,
-    ) -> None:
-        """Sets up the scrub. A `bytes_per_s` of 0 means no rate limit.
+    node: str
+    host: RaftHost
+    layouts: Mapping[int, GroupLayout]
+    held: DurablePacks
+    packs: PackReceiver
+    files: FileThreads
+    repair: PackRepair
+    sources: Callable[[int, str], Sequence[PeerAddress]]
+    # Fetches a file from the tier or the backup as from a peer, and returns False if it is not
+    # stored. None without a tier.
+    from_store: Callable[[bytes], Awaitable[bool]] | None
+    schedule: Schedule
+    bytes_per_s: int  # 0: no limit
+    metrics: ClusterMetrics
 
-        `from_store(name)` fetches a file from the tier or the backup as from a peer, and returns
-        False if it is not stored. It is None without a tier.
-        """
-        self._host = host
-        self._layouts = dict(layouts)
-        self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
-        self._held = held
-        self._packs = packs
-        self._files = files
-        self._repair = repair
-        self._sources = sources
-        self._schedule = schedule
+    def __post_init__(self) -> None:
+        self._readers = {group: StateReader(layout) for group, layout in self.layouts.items()}
         self._is_resumed = False  # the running pass skips what it checked before a restart
-        self._pace = RateLimit(bytes_per_s)
-        self._metrics = metrics
-        for group, kind in itertools.product(layouts, ("missing", "damaged")):
-            metrics.scrub_faults.labels(group, kind)  # an alert sees no increase from nothing
+        self._pace = RateLimit(self.bytes_per_s)
+        for group, kind in itertools.product(self.layouts, ("missing", "damaged")):
+            self.metrics.scrub_faults.labels(group, kind)  # an alert sees no increase from nothing
         self._asked = asyncio.Event()
         self._suspects_checked_s = 0.0  # all of the monotonic clock
         self._suspects: dict[tuple[int, bytes], float] = {}  # by group and digest: the last pause
@@ -121,8 +109,7 @@ class Scrubber:
         self._good_holders: dict[tuple[int, bytes], PackLocation | None] = {}
         self._sound: set[PackLocation] = set()  # of the batch that was read ahead
         self._is_awaited = False  # somebody has asked for the running pass
-        self._report = core_pb2.CoreNodeVerification(node=node)
-        self._from_store = from_store
+        self._report = core_pb2.CoreNodeVerification(node=self.node)
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
         """Reports the progress of the scrub; if the request sets `start`, first begins a scrub of
@@ -148,9 +135,9 @@ class Scrubber:
         if await self._in_thread(self._was_interrupted):
             self._asked.set()
         try:
-            schedule = self._schedule
+            schedule = self.schedule
             finished_s = await self._in_thread(lambda: schedule.record.finished_s)
-            self._metrics.scrub_finished.set(finished_s)
+            self.metrics.scrub_finished.set(finished_s)
             not_before = time.monotonic() + schedule.start_delay_s
             while True:
                 is_due = time.monotonic() >= not_before and await self._in_thread(schedule.is_due)
@@ -172,7 +159,7 @@ class Scrubber:
     def _was_interrupted(self) -> bool:
         """Whether a repair failed or a crash interrupted it, so that the damage is still there."""
         return any(
-            exists(layout.damaged / _HEALING, on_error=True) for layout in self._layouts.values()
+            exists(layout.damaged / _HEALING, on_error=True) for layout in self.layouts.values()
         )
 
     # ---- one pass
@@ -188,11 +175,11 @@ class Scrubber:
         report = self._report
         self._is_resumed = bool(position)
         first_group, after = _parse_position(position)
-        await self._in_thread(self._schedule.start)
+        await self._in_thread(self.schedule.start)
         self._forget_checks()
 
         totals = await self._count_packs(report, first_group)
-        unchecked = set(self._layouts)
+        unchecked = set(self.layouts)
         for group, (packs_left, bytes_left) in totals.items():
             with _skipping("the scrub could not verify a group's packs", group):
                 start = after if group == first_group else None
@@ -204,11 +191,11 @@ class Scrubber:
         await self._fetch_missing(report)
         left = await self._count_faults_left(report)
         if self._is_awaited:  # the pass has read neither cached answers nor derived files
-            for layout in self._layouts.values():
+            for layout in self.layouts.values():
                 await self._in_thread(_expire_if_possible, layout)
 
-        await self._in_thread(self._schedule.finish)
-        self._metrics.scrub_finished.set(time.time())
+        await self._in_thread(self.schedule.finish)
+        self.metrics.scrub_finished.set(time.time())
         if not position and not unchecked:  # `cluster verify` takes the count as its proof
             report.passes += 1
         report.finished_ms = time.time_ns() // 1_000_000
@@ -231,7 +218,7 @@ class Scrubber:
     ) -> dict[int, tuple[int, int]]:
         """Returns each group's number of packs and bytes, and adds them to the report's totals."""
         totals: dict[int, tuple[int, int]] = {}
-        for group in sorted(one for one in self._layouts if one >= first_group):
+        for group in sorted(one for one in self.layouts if one >= first_group):
             with _skipping("the scrub could not verify a group's packs", group):
                 count = size = 0
                 async for one in self._locations(group, reads_ahead=False):
@@ -265,7 +252,7 @@ class Scrubber:
             bytes_left -= size
             if time.monotonic() >= save_at:
                 position = f"{group} {location.repository_id} {location.digest.hex()}"
-                await self._in_thread(self._schedule.advance, position)
+                await self._in_thread(self.schedule.advance, position)
                 save_at = time.monotonic() + _SAVE_INTERVAL_S
         # Packs came and went during the pass.
         report.packs_total -= packs_left
@@ -278,7 +265,7 @@ class Scrubber:
             return
         self._suspects_checked_s = now_s
         self._not_before_s = {key: at for key, at in self._not_before_s.items() if at > now_s}
-        for group, layout in self._layouts.items():
+        for group, layout in self.layouts.items():
             for digest in await self._in_thread(take_unreadable, layout):
                 self._suspects.setdefault((group, digest), 0.0)
 
@@ -315,17 +302,17 @@ class Scrubber:
                 pause_s, min(2 * last_pause_s, _SUSPECT_AGAIN_S_MAX)
             )
         else:
-            await self._in_thread(_allow_mapping, self._layouts[group], digest)
+            await self._in_thread(_allow_mapping, self.layouts[group], digest)
         if is_here:  # an eviction must not hide damage that comes later
             self._not_before_s[key] = now_s + min(pause_s, _SUSPECT_AGAIN_S_MAX)
 
     async def _fetch_missing(self, report: core_pb2.CoreNodeVerification) -> None:
         """Fetches the missing packs after a check, and updates their faults."""
-        for group in self._layouts:
-            await self._repair.scan(group, is_urgent=self._is_awaited or bool(report.faults))
+        for group in self.layouts:
+            await self.repair.scan(group, is_urgent=self._is_awaited or bool(report.faults))
         for fault in report.faults:
             if fault.kind == "missing":
-                layout = self._layouts[fault.group]
+                layout = self.layouts[fault.group]
                 paths = _paths(layout, fault.repository_id, fault.digest)
                 fault.healed = all(exists(path, on_error=False) for path in paths)
                 with _skipping("could not look up whether the tier has a pack", fault.group):
@@ -334,22 +321,22 @@ class Scrubber:
     async def _count_faults_left(self, report: core_pb2.CoreNodeVerification) -> int:
         """Records and returns how many faults are not repaired."""
         unhealed = {fault.group for fault in report.faults if not fault.healed}
-        for group, layout in self._layouts.items():
+        for group, layout in self.layouts.items():
             if group not in unhealed:
-                await self._files.write(_unmark, layout)
+                await self.files.write(_unmark, layout)
         left = sum(not fault.healed for fault in report.faults)
-        self._metrics.scrub_faults_left.set(left)
+        self.metrics.scrub_faults_left.set(left)
         return left
 
     async def _check(
         self, group: int, location: PackLocation, report: core_pb2.CoreNodeVerification
     ) -> bool:
         """Checks a pack, and repairs it if needed. Returns whether damaged files are left."""
-        self._metrics.scrubbed_bytes.inc(location.pack_bytes + location.index_bytes)
+        self.metrics.scrubbed_bytes.inc(location.pack_bytes + location.index_bytes)
         if location in self._sound:
             return False
 
-        paths = _paths(self._layouts[group], location.repository_id, location.digest)
+        paths = _paths(self.layouts[group], location.repository_id, location.digest)
         kind = await self._fault_of(paths, location)
         if not kind:
             return False
@@ -360,7 +347,7 @@ class Scrubber:
         if kind == "missing" and await self._is_stored(group, location.digest):
             return False  # evicted meanwhile
 
-        self._metrics.scrub_faults.labels(group, kind).inc()
+        self.metrics.scrub_faults.labels(group, kind).inc()
         log.error(
             f"a stored pack is {kind}",
             extra=fields(
@@ -373,7 +360,7 @@ class Scrubber:
 
         if kind == "damaged":
             try:
-                await self._files.write(_mark, self._layouts[group])
+                await self.files.write(_mark, self.layouts[group])
                 await self._heal(group, location)
                 fault.healed = True
             except (QuorepoError, OSError) as error:
@@ -438,7 +425,7 @@ class Scrubber:
     async def _heal(self, group: int, location: PackLocation) -> None:
         """Replaces a damaged pack or LFS file with a good copy. Raises Unavailable, StorageFull,
         FatalError; the damaged files then stay in place."""
-        layout = self._layouts[group]
+        layout = self.layouts[group]
         if lfs_oid(location.digest):
             await self._fetch_again(group, location)  # over the damaged file
         else:
@@ -451,8 +438,8 @@ class Scrubber:
                     await self._fetch_again(group, location)
                 for path in layout.pack_paths(location.repository_id, location.digest):
                     (layout.copies / path.name).unlink(missing_ok=True)  # it may be damaged
-            await self._files.write(_replace, layout, location, sources)
-            self._held.add(group, location.digest)  # an earlier, failed fetch has discarded it
+            await self.files.write(_replace, layout, location, sources)
+            self.held.add(group, location.digest)  # an earlier, failed fetch has discarded it
         log.warning(
             "a damaged pack was replaced by a good copy",
             extra=fields(
@@ -463,7 +450,7 @@ class Scrubber:
     async def _local_copy(self, group: int, location: PackLocation) -> Sequence[Path]:
         """Returns the good files of this pack in another repository, such as a restored copy; none
         if there are none. Searches only once for all forks."""
-        layout, key = self._layouts[group], (group, location.digest)
+        layout, key = self.layouts[group], (group, location.digest)
         if key not in self._good_holders:
             self._good_holders[key] = None
             async for other in self._locations(group, location.digest, reads_ahead=False):
@@ -481,13 +468,13 @@ class Scrubber:
         # This node no longer vouches for it: on the Raft thread, so that no entry that names the
         # pack is written to the journal in between.
         await asyncio.wrap_future(
-            self._host.run_on(group, lambda _: self._held.discard(group, location.digest))
+            self.host.run_on(group, lambda _: self.held.discard(group, location.digest))
         )
         header = pack_header(group, location)
         try:
-            await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
+            await self.packs.fetch(self.sources(group, ""), header, pace=self._pace)
         except Unavailable:
-            if self._from_store is None or not await self._from_store(location.digest):
+            if self.from_store is None or not await self.from_store(location.digest):
                 raise
 
     async def _locations(
@@ -502,7 +489,7 @@ class Scrubber:
 
         It reads page by page, and keeps no transaction open in between.
         """
-        read, layout, scan = self._readers[group].read, self._layouts[group], ScanPace()
+        read, layout, scan = self._readers[group].read, self.layouts[group], ScanPace()
         while page := await scan.run(
             read, functools.partial(stored_page, after=after, digest=digest)
         ):

@@ -116,60 +116,40 @@ class _Found:
     folder: Path | None = None
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class Sweeper:
     """Deletes a node's unused packs and other files once their retention has passed.
 
     Runs in the core's event loop, and does the file work on threads.
     """
 
-    def __init__(
-        self,
-        *,
-        host: RaftHost,
-        layouts: Mapping[int, GroupLayout],
-        stores: Mapping[int, StateStore],
-        locks: Mapping[int, asyncio.Lock],
-        held: DurablePacks,
-        wanted: Callable[[int], frozenset[bytes]],
-        retention: Retention,
-        metrics: ClusterMetrics,
-        cut_log: Callable[[int, int], Awaitable[None]],
-        sent: Callable[[int], frozenset[bytes]],
-        pause_left_s: Callable[[], float],
-        writes_base: Callable[[int], bool],
-        clock: Callable[[], float] = time.time,
-        wipe_log: Callable[[int, int], Awaitable[None]] | None = None,
-        settled_index: Callable[[int], Awaitable[int]] | None = None,
-        member_pin: Callable[[LogExtent], int | None] = lambda extent: None,
-        safeguards: Callable[[], Safeguards] = Safeguards,
-    ) -> None:
-        """`wanted(group)`: packs that a snapshot on its way waits for. `cut_log(group, index)`
-        drops the entries before an index, as far as no snapshot or backup needs them.
-        `sent(group)`: packs that other replicas still fetch for a snapshot of this node.
-        `pause_left_s()`: how long time-based deletion still pauses; see `DeletionPause`.
-        `writes_base(group)`: whether the backup is reading an earlier state's files. It may block.
-        `wipe_log(group, index)` takes the dropped entries before an index off the disk.
-        `settled_index` and `member_pin` are those of `Compactor`.
-        `safeguards()`: what the members keep, which may be more than `retention` says."""
-        self._safeguards = safeguards
-        self._member_pin = member_pin
-        self._settled_index = settled_index
+    host: RaftHost
+    layouts: Mapping[int, GroupLayout]
+    stores: Mapping[int, StateStore]
+    locks: Mapping[int, asyncio.Lock]
+    held: DurablePacks
+    wanted: Callable[[int], frozenset[bytes]]  # a group's packs that an incoming snapshot waits for
+    retention: Retention
+    metrics: ClusterMetrics
+    # Drops a group's entries before an index, as far as no snapshot or backup needs them.
+    cut_log: Callable[[int, int], Awaitable[None]]
+    # packs that others still fetch for this node's snapshot
+    sent: Callable[[int], frozenset[bytes]]
+    pause_left_s: Callable[[], float]  # how long time-based deletion pauses; see `DeletionPause`
+    # Whether the backup is reading the files of a group's earlier state. It may block.
+    writes_base: Callable[[int], bool]
+    clock: Callable[[], float] = time.time
+    # Takes a group's dropped entries before an index off the disk.
+    wipe_log: Callable[[int, int], Awaitable[None]] | None = None
+    # These two are those of `Compactor`.
+    settled_index: Callable[[int], Awaitable[int]] | None = None
+    member_pin: Callable[[LogExtent], int | None] = lambda extent: None
+    # What the members keep, which may be more than `retention` says.
+    safeguards: Callable[[], Safeguards] = Safeguards
+
+    def __post_init__(self) -> None:
         self._swept_evictions: dict[int, set[tuple[str, int, int]]] = {}  # by group
-        self._wipe_log = wipe_log
-        self._sent = sent
-        self._cut_log = cut_log
-        self._host = host
-        self._layouts = layouts
-        self._stores = stores
-        self._locks = locks
-        self._held = held
-        self._wanted = wanted
-        self._retention = retention
-        self._metrics = metrics
-        self._clock = clock
-        self._tombstones = {group: TombstoneWatch() for group in layouts}
-        self._pause_left_s = pause_left_s
-        self._writes_base = writes_base
+        self._tombstones = {group: TombstoneWatch() for group in self.layouts}
         # Monotonic times, by group and cause: when files first had to wait, and when they last did.
         self._waits: dict[tuple[int, str], tuple[float, float]] = {}
 
@@ -184,11 +164,11 @@ class Sweeper:
         """Deletes unused files soon after each purge of a repository while disk space is low,
         because pushes are waiting for the space.
         """
-        seen = dict.fromkeys(self._layouts, (0, 0))
+        seen = dict.fromkeys(self.layouts, (0, 0))
         swept = seen.copy()
         while True:
             await asyncio.sleep(_PURGE_POLL_S)
-            for group in self._layouts if is_disk_low() else ():
+            for group in self.layouts if is_disk_low() else ():
                 progress = await self._purge_progress(group)
                 # One poll later, so that the other replicas have the entries that the sweep drops.
                 if progress == seen[group] != swept[group]:
@@ -203,11 +183,11 @@ class Sweeper:
         def query(connection: sqlite3.Connection) -> tuple[int, int]:
             return last_erasure_index(connection), len(unfinished_purges(connection))
 
-        async with self._locks[group]:
-            return await asyncio.to_thread(self._stores[group].read, "reading purges of", query)
+        async with self.locks[group]:
+            return await asyncio.to_thread(self.stores[group].read, "reading purges of", query)
 
     async def _sweep_all(self) -> None:
-        for group in sorted(self._layouts):
+        for group in sorted(self.layouts):
             await self.sweep(group)
 
     async def sweep(self, group: int, replaced_s_max: float | None = None) -> int:
@@ -216,33 +196,33 @@ class Sweeper:
         `replaced_s_max` shortens the retention of the packs that a merge or a prune has replaced.
         """
         loop = asyncio.get_running_loop()
-        if not self._retention.sweep or self._safeguards().never_sweeps:
-            layout = self._layouts[group]
+        if not self.retention.sweep or self.safeguards().never_sweeps:
+            layout = self.layouts[group]
             return await loop.run_in_executor(
                 None, self._sweep_uploads, layout, group, self._times(group)[1]
             )
         began = time.monotonic()
-        async with self._locks[group]:
-            store = self._stores[group]
+        async with self.locks[group]:
+            store = self.stores[group]
             erased_at = await asyncio.to_thread(store.read, "reading purges of", last_erasure_index)
             cut_at, replaced_ms = erased_at, 0
             if replaced_s_max is not None:
                 # Log time stands still while full disks refuse all writes.
-                now_ms = max(store.log_time_ms, 1000 * self._clock())
+                now_ms = max(store.log_time_ms, 1000 * self.clock())
                 replaced_ms = int(now_ms - 1000 * replaced_s_max)
                 last = functools.partial(last_removal_index, horizon_ms=replaced_ms)
                 if removed_at := await asyncio.to_thread(store.read, "reading removals of", last):
                     cut_at = max(cut_at, removed_at + 1)
         if cut_at:
-            await self._cut_log(group, cut_at)
-        if erased_at and self._wipe_log:
-            await self._wipe_log(group, erased_at)
+            await self.cut_log(group, cut_at)
+        if erased_at and self.wipe_log:
+            await self.wipe_log(group, erased_at)
         removed = await self._sweep_evicted(group)
         # First search as if the log were compacted. If that finds files, compact it and search
         # again, because a snapshot or the backup may keep entries.
         for retained_index in (await self._first_retained_index(group), 0):
-            async with self._locks[group]:
-                extent = (await asyncio.wrap_future(self._host.extents()))[group]
+            async with self.locks[group]:
+                extent = (await asyncio.wrap_future(self.host.extents()))[group]
                 first_index = max(extent.first_index, retained_index)
                 found = await asyncio.to_thread(
                     self._find, group, first_index, replaced_ms, *self._times(group)
@@ -254,7 +234,7 @@ class Sweeper:
                 if first_index == extent.first_index:
                     removed += await self._sweep_found(group, found)
                     break
-            await self._cut_log(group, first_index)
+            await self.cut_log(group, first_index)
         if removed:
             log.info(
                 "files removed after their retention", extra=fields(group=group, files=removed)
@@ -263,7 +243,7 @@ class Sweeper:
         return removed
 
     async def _is_base_running(self, group: int) -> bool:
-        return await asyncio.to_thread(self._writes_base, group)
+        return await asyncio.to_thread(self.writes_base, group)
 
     async def _removable_during_base(
         self, group: int, first_index: int, due: list[_Found]
@@ -294,18 +274,18 @@ class Sweeper:
 
     async def _sweep_evicted(self, group: int) -> int:
         """Removes the files of the repositories that caches have evicted, without a retention."""
-        layout = self._layouts[group]
+        layout = self.layouts[group]
 
         def read[T](query: Callable[[sqlite3.Connection], T]) -> Awaitable[T]:
             # A snapshot may replace the store whenever the lock is free.
-            return asyncio.to_thread(self._stores[group].read, "reading evictions of", query)
+            return asyncio.to_thread(self.stores[group].read, "reading evictions of", query)
 
-        async with self._locks[group]:
+        async with self.locks[group]:
             rows = set(await read(evicted))
         done = self._swept_evictions[group] = rows & self._swept_evictions.get(group, set())
-        if rows == done or self._settled_index is None:
+        if rows == done or self.settled_index is None:
             return 0
-        index = await self._settled_index(group)
+        index = await self.settled_index(group)
 
         def query(connection: sqlite3.Connection) -> list[_Found]:
             found = {
@@ -316,17 +296,17 @@ class Sweeper:
             done.update(row for row, files in found.items() if not files)
             return list(itertools.chain(*found.values()))
 
-        async with self._locks[group]:
+        async with self.locks[group]:
             found = await read(query)
         if not found:
             return 0
         # Compact the log only up to the entries that added these files, and keep what an absent
         # member lacks. A routine eviction must not force that member to install a snapshot.
-        pin = self._member_pin((await asyncio.wrap_future(self._host.extents()))[group])
+        pin = self.member_pin((await asyncio.wrap_future(self.host.extents()))[group])
         digests = {digest for item in found for digest in item.digests}
         if await self.compact_log_past(group, digests, pin):
             self._note_wait(group, "a member that is down or behind")
-        async with self._locks[group]:
+        async with self.locks[group]:
             found = await read(query)
             if await self._is_base_running(group):
                 self._note_wait(group, _BASE)
@@ -334,17 +314,17 @@ class Sweeper:
             return await self._sweep_found(group, found)
 
     def _retired_s(self) -> float:
-        return max(self._retention.retired_s, self._safeguards().retired_retention_s)
+        return max(self.retention.retired_s, self.safeguards().retired_retention_s)
 
     def _times(self, group: int) -> tuple[int, float]:
         """Returns the log time (ms) and the Unix time (s) by which retentions end. Both are 0
         during a pause, so that only purged and erased files go."""
-        times = self._stores[group].log_time_ms, self._clock()
-        return (0, 0.0) if self._pause_left_s() else times
+        times = self.stores[group].log_time_ms, self.clock()
+        return (0, 0.0) if self.pause_left_s() else times
 
     async def _first_retained_index(self, group: int) -> int:
         """Returns the index of the first log entry whose retention is not over; 0 in a pause."""
-        last_index, settings = self._stores[group].applied_index, self._retention
+        last_index, settings = self.stores[group].applied_index, self.retention
         log_ms, now_s = self._times(group)
         # Even without a retention, a follower that lags for a moment should need no snapshot.
         age_ms = 1000 * min(settings.interval_s, _ENTRY_AGE_S_MIN)
@@ -359,7 +339,7 @@ class Sweeper:
             indexes = range(raft.log.first_index, min(last_index, raft.log.last_index))
             return indexes.start + bisect.bisect_left(indexes, True, key=is_retained)
 
-        return log_ms and await asyncio.wrap_future(self._host.run_on(group, search))
+        return log_ms and await asyncio.wrap_future(self.host.run_on(group, search))
 
     async def sweep_merged(
         self, group: int, index_max: int, read_counters: Mapping[str, int]
@@ -371,12 +351,12 @@ class Sweeper:
 
         Returns how many files were removed, and whether there were merged packs at all.
         """
-        layout = self._layouts[group]
+        layout = self.layouts[group]
 
         def find(index_max: int) -> tuple[list[_Found], int, bool]:
             retired = retired_packs(layout)  # first, so that the state read below has their removal
             query = functools.partial(merged_packs, among=retired)
-            merged = self._stores[group].read("reading merges of", query) if retired else {}
+            merged = self.stores[group].read("reading merges of", query) if retired else {}
             found, cut_at = [], 0
             for digest, merges in merged.items():
                 last = max(index for _, _, index in merges)
@@ -387,14 +367,14 @@ class Sweeper:
                     cut_at = max(cut_at, last)
             return found, cut_at, bool(merged)
 
-        async with self._locks[group]:
+        async with self.locks[group]:
             found, cut_at, are_any = await asyncio.to_thread(find, index_max)
         if not found:
             return 0, are_any
-        await self._cut_log(group, cut_at)
-        async with self._locks[group]:
+        await self.cut_log(group, cut_at)
+        async with self.locks[group]:
             # A snapshot in transit delays compaction, and may name what later merges replaced.
-            extent = (await asyncio.wrap_future(self._host.extents()))[group]
+            extent = (await asyncio.wrap_future(self.host.extents()))[group]
             found, _, _ = await asyncio.to_thread(find, min(index_max, extent.first_index))
             may_go = found and not await self._is_base_running(group)
             removed = await self._sweep_found(group, found) if may_go else 0
@@ -415,7 +395,7 @@ class Sweeper:
         """
         named, _ = await self.packs_in_log(group)
         if last := max((named.get(digest, 0) for digest in digests), default=0):
-            await self._cut_log(group, min(last + 1, pin or last + 1))
+            await self.cut_log(group, min(last + 1, pin or last + 1))
         return pin is not None and pin <= last
 
     async def release_unneeded(
@@ -426,18 +406,18 @@ class Sweeper:
 
         The caller holds the group's lock, and has just asked `packs_in_log`.
         """
-        free = digests - named.keys() - self._sent(group)
+        free = digests - named.keys() - self.sent(group)
         found = [_Found("stored", frozenset({one})) for one in free]
         gone = await asyncio.wrap_future(
-            self._host.run_on(group, lambda raft: self._release_found(raft, found, set(), scanned))
+            self.host.run_on(group, lambda raft: self._release_found(raft, found, set(), scanned))
         )
         return {digest for item in gone for digest in item.digests}
 
     async def _sweep_found(self, group: int, found: list[_Found]) -> int:
         """Removes the files that neither the log nor a snapshot needs, page by page."""
-        layout, store = self._layouts[group], self._stores[group]
+        layout, store = self.layouts[group], self.stores[group]
         named, scanned = await self.packs_in_log(group)
-        kept = named.keys() | self._wanted(group) | self._sent(group)
+        kept = named.keys() | self.wanted(group) | self.sent(group)
         found = await asyncio.to_thread(_without, found, kept)
         retired = [one for item in found if item.kind == "retired pack" for one in item.digests]
         check = functools.partial(check_removals, digests=retired)
@@ -451,7 +431,7 @@ class Sweeper:
 
         def release_page(page: list[_Found], scanned: int) -> Awaitable[list[_Found]]:
             return asyncio.wrap_future(
-                self._host.run_on(
+                self.host.run_on(
                     group, lambda raft: self._release_found(raft, page, elsewhere, scanned)
                 )
             )
@@ -470,7 +450,7 @@ class Sweeper:
     def _aging_time_s(self, began_s: float) -> float:
         """Returns the time by which files age. If the clock is set back during a search, files
         that are still being written would look old by the time of its start."""
-        return min(began_s, self._clock())
+        return min(began_s, self.clock())
 
     def _sweep_uploads(self, layout: GroupLayout, group: int, now_s: float) -> int:
         clock = functools.partial(self._aging_time_s, now_s)
@@ -487,13 +467,13 @@ class Sweeper:
             replaced_ms: packs that were replaced before this log time go despite their retention.
             log_ms, now_s: the present, as `_times` returns it.
         """
-        layout, store = self._layouts[group], self._stores[group]
+        layout, store = self.layouts[group], self.stores[group]
         self._sweep_uploads(layout, group, now_s)
         for folder in (layout.retired_pack_folder, *lfs_folders(layout)):
             _finish_removals(folder)
 
         def staged_s() -> float:
-            return self._aging_time_s(now_s) - self._retention.quarantine_s
+            return self._aging_time_s(now_s) - self.retention.quarantine_s
 
         staged = _staged(layout.quarantine, staged_s)
         retired = retired_packs(layout)  # first, so that the state read below has their removal
@@ -524,8 +504,8 @@ class Sweeper:
         self, connection: sqlite3.Connection, group: int, horizon_ms: int, first_index: int
     ) -> Iterator[_Found]:
         """Yields the folders of the repositories that were permanently deleted, or purged."""
-        layout, watch = self._layouts[group], self._tombstones[group]
-        candidates = watch.begin(connection, horizon_ms, self._stores[group].generation)
+        layout, watch = self.layouts[group], self._tombstones[group]
+        candidates = watch.begin(connection, horizon_ms, self.stores[group].generation)
         waiting, checked = set[str](), 0
         # Forks have the same packs, and each search may pass all deleted forks.
         has_live_copy = functools.cache(functools.partial(_has_live_copy, connection, layout))
@@ -568,7 +548,7 @@ class Sweeper:
         loop = asyncio.get_running_loop()
         while True:
             read = functools.partial(_read_log, scanned=scanned, bytes_max=_READ_BYTES)
-            records = await asyncio.wrap_future(self._host.run_on(group, read))
+            records = await asyncio.wrap_future(self.host.run_on(group, read))
             if not records:
                 return named, scanned
             named |= await loop.run_in_executor(None, _named_in, records)
@@ -582,11 +562,11 @@ class Sweeper:
         records = _read_log(raft, scanned, _READ_BYTES)
         if records and index_of(records[-1]) < raft.log.last_index:
             return []  # too much is new; the next sweep tries again
-        named = _named_in(records).keys() | self._wanted(raft.group)
+        named = _named_in(records).keys() | self.wanted(raft.group)
         found = _without(found, named)
         for item in found:
             for digest in item.digests - elsewhere:
-                self._held.discard(raft.group, digest)
+                self.held.discard(raft.group, digest)
         return found
 
     # ---- deleting; on a thread
@@ -596,7 +576,7 @@ class Sweeper:
         for item in found:
             count = _remove_folder(item.folder) if item.folder else remove_files(item.files)
             removed += count
-            self._metrics.swept_files.labels(item.kind).inc(count)
+            self.metrics.swept_files.labels(item.kind).inc(count)
         for folder in (layout.quarantine, layout.retired, layout.retired_pack_folder):
             if is_dir(folder):
                 fsync_dir(folder)

@@ -13,6 +13,7 @@ state, and may conclude the following:
 
 import bisect
 import collections
+import dataclasses
 import logging
 import math
 import queue
@@ -95,24 +96,18 @@ class Attempt(Wait[Proposal]):
             self.future.set_result(Proposal(outcome, index, term, result, reason))
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Commands:
     """Appends a group's proposals or forwards them to the leader, and reports their outcomes."""
 
-    def __init__(
-        self,
-        engine: Engine,
-        log_time: LogTime,
-        replication: Replication,
-        membership: Membership,
-        reads: ReadIndex,
-        sink: ApplySink,
-    ) -> None:
-        self._engine = engine
-        self._log_time = log_time
-        self._replication = replication
-        self._membership = membership
-        self._reads = reads
-        self.sink = sink
+    engine: Engine
+    log_time: LogTime
+    replication: Replication
+    membership: Membership
+    reads: ReadIndex
+    sink: ApplySink
+
+    def __post_init__(self) -> None:
         self.has_more_commands = False
         self.leaving = False  # the leadership is being transferred: nothing new is appended
         self._forwarded: dict[int, Attempt] = {}
@@ -129,19 +124,19 @@ class Commands:
         """Queues a command or configuration change that this node proposes; `attempt` receives the
         outcome.
         """
-        self._engine.deadlines.add(attempt)
-        self._engine.queue_command(CONFIGURATION if configuration else COMMAND, payload, attempt)
+        self.engine.deadlines.add(attempt)
+        self.engine.queue_command(CONFIGURATION if configuration else COMMAND, payload, attempt)
 
     def take_commands(self) -> None:
         """Appends each queued proposal to the log, forwards it to the leader or refuses it, up to a
         limit per call.
         """
         self.has_more_commands = False
-        if not self._engine.has_commands():
+        if not self.engine.has_commands():
             return
         for _ in range(_COMMANDS_PER_TURN_MAX):
             try:
-                command, callback = self._engine.next_command()
+                command, callback = self.engine.next_command()
             except queue.Empty:
                 return
             if not (isinstance(callback, Attempt) and callback.done):
@@ -149,7 +144,7 @@ class Commands:
         self.has_more_commands = True
 
     def _take_command(self, kind: int, payload: bytes, callback: Attempt | Forwarder) -> None:
-        engine = self._engine
+        engine = self.engine
         if engine.is_leader:
             refusal = self._refusal(kind, payload)
             if refusal is None:
@@ -166,7 +161,7 @@ class Commands:
 
     def _refusal(self, kind: int, payload: bytes) -> Refusal | None:
         """Why a leader does not append the command; None when it does."""
-        engine = self._engine
+        engine = self.engine
         if self.leaving:
             return Refusal.LEADER_LEAVING
         if kind == COMMAND and self._cannot_store():
@@ -174,7 +169,7 @@ class Commands:
         if engine.log.last_index - engine.commit_index >= engine.config.proposal_queue_max:
             return Refusal.QUEUE_FULL
         if kind == CONFIGURATION:
-            if why := self._membership.why_denied(payload):
+            if why := self.membership.why_denied(payload):
                 log.info(
                     "configuration denied", extra={"fields": {"group": engine.group, "why": why}}
                 )
@@ -198,22 +193,22 @@ class Commands:
 
     def _cannot_store(self) -> bool:
         """Whether this disk is full, or so many others are that no majority could take an entry."""
-        engine = self._engine
+        engine = self.engine
         if engine.space.full():
             return True
         able = {
             node
             for node in engine.other_voters
-            if not (p := self._replication.progress.get(node)) or not p.disk_full
+            if not (p := self.replication.progress.get(node)) or not p.disk_full
         }
         return not engine.is_majority(able | {engine.me})
 
     def _append(self, kind: int, payload: bytes, callback: Attempt | Forwarder) -> None:
-        engine = self._engine
+        engine = self.engine
         index, term = engine.log.last_index + 1, engine.current_term
-        engine.log.append(encode_entry(kind, self._log_time.entry_time_ms(), payload), index, term)
+        engine.log.append(encode_entry(kind, self.log_time.entry_time_ms(), payload), index, term)
         if kind == CONFIGURATION:
-            self._membership.append_configuration(index, payload)
+            self.membership.append_configuration(index, payload)
         elif log.isEnabledFor(logging.DEBUG):
             what = {"group": engine.group, "index": index, "term": term}
             for request in requests_in(payload):
@@ -222,7 +217,7 @@ class Commands:
             self._wait_for(callback, index, term)
         else:
             node, forward_id = callback
-            self._replication.note_awaited(node, index)
+            self.replication.note_awaited(node, index)
             reply: ForwardReply = {
                 "type": "forward_reply",
                 "term": engine.current_term,
@@ -238,7 +233,7 @@ class Commands:
     def _forward(self, leader: Node, payload: bytes, attempt: Attempt) -> None:
         """Forwards a command to the leader. The forward id is random, because pysyncobj's counter
         matched stale answers after a restart (S6)."""
-        engine = self._engine
+        engine = self.engine
         if log.isEnabledFor(logging.DEBUG):
             for request in requests_in(payload):
                 what = {"group": engine.group, "to": leader.id, "request": request}
@@ -256,7 +251,7 @@ class Commands:
 
     def on_forward(self, node: Node, message: Forward) -> None:
         """Queues a command that a follower forwarded; the answer goes back to that follower."""
-        self._engine.queue_command(COMMAND, message["data"], (node, message["forward_id"]))
+        self.engine.queue_command(COMMAND, message["data"], (node, message["forward_id"]))
 
     def on_forward_reply(self, node: Node, message: ForwardReply) -> None:
         """Handles the leader's reply to a forwarded proposal: fails the proposal, or waits for its
@@ -274,7 +269,7 @@ class Commands:
     def _wait_for(self, attempt: Attempt, index: int, term: int) -> None:
         """Notes that the attempt became entry (index, term); applying that index decides it."""
         attempt.sent = True
-        if index <= self._engine.applied_index:
+        if index <= self.engine.applied_index:
             # The index was applied before the leader's answer arrived (a connection broke in
             # between), so the result is gone.
             other = (
@@ -317,7 +312,7 @@ class Commands:
 
         An entry is handed over once (S5): any exception here ends the process.
         """
-        engine = self._engine
+        engine = self.engine
         nothing = engine.installing or engine.handed_over >= engine.commit_index
         if not nothing and self._may_collect():
             return
@@ -359,8 +354,8 @@ class Commands:
 
     def _may_collect(self) -> bool:
         """Whether committed entries may wait to be applied together with later entries."""
-        engine = self._engine
-        awaited = self._waiting or self._forwarded or self._reads.has_reads()
+        engine = self.engine
+        awaited = self._waiting or self._forwarded or self.reads.has_reads()
         if awaited or engine.commit_index - engine.handed_over > _UNAWAITED_ENTRIES_MAX:
             return False
         if engine.handed_over < self._due_index:  # a full backlog has delayed them already
@@ -371,7 +366,7 @@ class Commands:
 
     def has_more_to_submit(self) -> bool:
         """Returns whether more committed entries could be submitted for apply right now."""
-        engine = self._engine
+        engine = self.engine
         if engine.handed_over >= engine.commit_index or engine.now < self.hand_over_at < math.inf:
             return False
         return (
@@ -383,7 +378,7 @@ class Commands:
 
     def note_applied(self, up_to_index: int, results: Mapping[int, Any]) -> None:
         """Records that the entries up to `up_to_index` are applied; resolves their proposals."""
-        engine = self._engine
+        engine = self.engine
         if up_to_index > engine.handed_over:
             raise FatalError(
                 f"group {engine.group}: entry {up_to_index} was applied, but only entries up to "
@@ -424,8 +419,8 @@ class Commands:
 
         The results of the entries in it are unknown.
         """
-        self._engine.applied_index = index
-        self._engine.handed_over = index
+        self.engine.applied_index = index
+        self.engine.handed_over = index
         self._terms = [_TermRun(index, term)]
         self._handed.clear()
         self._handed_bytes = 0
@@ -451,6 +446,6 @@ class Commands:
                     attempt.end(Outcome.NOT_APPLIED, "leader-changed")
 
     def _forget_old_terms(self) -> None:
-        before = bisect.bisect_right(self._terms, (self._engine.applied_index, 1 << 64)) - 1
+        before = bisect.bisect_right(self._terms, (self.engine.applied_index, 1 << 64)) - 1
         if before > 512:
             del self._terms[:before]

@@ -8,6 +8,7 @@ is installed only if it reaches beyond this replica's commit index. pysyncobj in
 unverified tail and acknowledges a snapshot that failed to load (defects S2 and D5).
 """
 
+import dataclasses
 import logging
 
 from quorepo.cluster.raft.appending import Appending
@@ -25,26 +26,17 @@ from quorepo.storage.errors import FatalError
 log = logging.getLogger(__name__)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Snapshots:
     """Drops old entries from a group's log, and resets the log when a snapshot is installed."""
 
-    def __init__(
-        self,
-        engine: Engine,
-        elections: Elections,
-        membership: Membership,
-        appending: Appending,
-        reads: ReadIndex,
-        commands: Commands,
-        client: SnapshotClient | None,
-    ) -> None:
-        self._engine = engine
-        self._elections = elections
-        self._membership = membership
-        self._appending = appending
-        self._reads = reads
-        self._commands = commands
-        self._snapshot_client = client
+    engine: Engine
+    elections: Elections
+    membership: Membership
+    appending: Appending
+    reads: ReadIndex
+    commands: Commands
+    client: SnapshotClient | None
 
     # ---- compaction
 
@@ -52,7 +44,7 @@ class Snapshots:
         """Returns the size of this group's Raft log, and that of the journal that all
         groups share.
         """
-        engine = self._engine
+        engine = self.engine
         journal_bytes, journal_segments = journal.extent()
         return LogExtent(
             journal_bytes=journal_bytes,
@@ -75,7 +67,7 @@ class Snapshots:
         Recent entries stay for followers that were briefly away. One applied entry always stays, so
         that the log knows the term of the state.
         """
-        engine = self._engine
+        engine = self.engine
         config = engine.config
         kept = max(
             unwanted,
@@ -94,20 +86,18 @@ class Snapshots:
         """Starts fetching the snapshot that the leader offers, unless this replica is installing
         one or has already committed its index.
         """
-        engine = self._engine
+        engine = self.engine
         if message["term"] < engine.current_term:
             engine.send(node, {"type": "term_notice", "term": engine.current_term})
             return
-        self._appending.follow(node, message["term"])
+        self.appending.follow(node, message["term"])
         if engine.installing:
             return
         if message["index"] <= engine.commit_index:
             # An answer was lost. What is committed is in every later leader's log (Raft 5.4.3).
-            self._appending.acknowledge_to(node, engine.commit_index)
-        elif self._snapshot_client is not None:
-            self._snapshot_client.offered(
-                engine.group, message["index"], message["configuration"], node.id
-            )
+            self.appending.acknowledge_to(node, engine.commit_index)
+        elif self.client is not None:
+            self.client.offered(engine.group, message["index"], message["configuration"], node.id)
 
     def begin_install(self, index: int, term: int) -> bool:
         """Pauses apply in order to install a downloaded snapshot; returns False if the snapshot is
@@ -115,7 +105,7 @@ class Snapshots:
 
         Until `finish_install`, no entry is taken or handed over. Heartbeats are answered.
         """
-        engine = self._engine
+        engine = self.engine
         if engine.is_leader or engine.installing or index <= engine.commit_index:
             return False
         if engine.log.has(index) and engine.log.term_at(index) == term:
@@ -126,7 +116,7 @@ class Snapshots:
         if term > engine.current_term:
             # The state may be newer than the offer, from a term that was not heard of here. A log
             # that begins in a later term than the vote file knows is refused at the next start.
-            self._elections.step_down(term)
+            self.elections.step_down(term)
         engine.installing = True
         return True
 
@@ -134,7 +124,7 @@ class Snapshots:
         """Durably resets the log to the snapshot's index, after the snapshot has become the active
         state.
         """
-        engine = self._engine
+        engine = self.engine
         if not engine.installing or engine.is_leader or index <= engine.commit_index:
             raise FatalError(
                 f"group {engine.group}: the state was switched to entry {index} while the log had "
@@ -144,12 +134,12 @@ class Snapshots:
         engine.installing = False
         engine.commit_index = index
         engine.history.restart(index, configuration)
-        self._commands.note_installed(index, term)
-        self._membership.adopt_configuration()
-        self._reads.release_reads()
+        self.commands.note_installed(index, term)
+        self.membership.adopt_configuration()
+        self.reads.release_reads()
         log.info(
             "log restarted after a snapshot",
             extra={"fields": {"group": engine.group, "index": index, "term": term}},
         )
         if engine.leader is not None:
-            self._appending.acknowledge_to(engine.leader, index)
+            self.appending.acknowledge_to(engine.leader, index)

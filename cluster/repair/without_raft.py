@@ -6,6 +6,7 @@ and packs of its other group, because the only other node may need those for its
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
@@ -43,6 +44,7 @@ _RETRY_S = 1.0
 _RETRY_AFTER_ERROR_S = 5.0
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RepairWithoutRaft:
     """Downloads a snapshot to replace one group's state that cannot be opened.
 
@@ -51,32 +53,21 @@ class RepairWithoutRaft:
 
     serves = False
 
-    def __init__(
-        self,
-        failure: UnusableState,
-        *,
-        identity: NodeIdentity,
-        layouts: Mapping[int, GroupLayout],
-        places: Sequence[PeerAddress],
-        clients: PeerClients,
-        space: DiskReserve,
-        config: RaftConfig,
-        metrics: ClusterMetrics,
-        on_fatal: Callable[[BaseException], None],
-    ) -> None:
-        """`places` are the members' addresses from the configuration file."""
-        self._failure = failure
-        self._identity = identity
-        self._layouts = layouts
-        self._layout = layouts[failure.group]
-        self._places = places
-        self._clients = clients
-        self._space = space
-        self._config = config
-        self._metrics = metrics
-        self._on_fatal = on_fatal
+    failure: UnusableState
+    _: dataclasses.KW_ONLY
+    identity: NodeIdentity
+    layouts: Mapping[int, GroupLayout]
+    places: Sequence[PeerAddress]  # the members' addresses from the configuration file
+    clients: PeerClients
+    space: DiskReserve
+    config: RaftConfig
+    metrics: ClusterMetrics
+    on_fatal: Callable[[BaseException], None]
 
-        self._records = {group: read_record(layout) for group, layout in layouts.items()}
+    def __post_init__(self) -> None:
+        self._layout = self.layouts[self.failure.group]
+
+        self._records = {group: read_record(layout) for group, layout in self.layouts.items()}
         self._stores: dict[int, StateStore] = {}  # of the other groups, if they are healthy
         self._progress = core_pb2.CoreState()
 
@@ -89,7 +80,7 @@ class RepairWithoutRaft:
             for group, record in self._records.items()
             if record.damage is not None or group in self._stores
         }
-        reports.get(self._failure.group, core_pb2.CoreState()).MergeFrom(self._progress)
+        reports.get(self.failure.group, core_pb2.CoreState()).MergeFrom(self._progress)
         return list(reports.values())
 
     async def run(self, server: PeerServer, on_change: Callable[[], None]) -> None:
@@ -102,8 +93,8 @@ class RepairWithoutRaft:
             on_change()
             if not self._others():
                 raise FatalError(
-                    f"the state of group {self._failure.group} is damaged, and this node knows no "
-                    f"other member to repair it from: {self._failure.finding}; keep a copy of the "
+                    f"the state of group {self.failure.group} is damaged, and this node knows no "
+                    f"other member to repair it from: {self.failure.finding}; keep a copy of the "
                     "data directory, and restore a backup: quorepo restore --help; without one, "
                     'see "Without a sound node" in docs/recovery.md',
                     exit_code=FatalError.EXIT_IO_ERROR,
@@ -112,15 +103,15 @@ class RepairWithoutRaft:
 
     def _open_disk(self, stack: contextlib.AsyncExitStack) -> int:
         """Records the damage, and opens the other states. Returns the journal's first index."""
-        layout, record = self._layout, self._records[self._failure.group]
+        layout, record = self._layout, self._records[self.failure.group]
         if record.damage is None:
-            record.damage = Damage(current_generation(layout) or 0, self._failure.finding)
+            record.damage = Damage(current_generation(layout) or 0, self.failure.finding)
             save_record(layout, record)
         set_in_service(layout, False)
         extra = fields(group=layout.group, finding=record.damage.finding)
         log.error("this node's state is damaged", extra=extra)
 
-        for group, other in self._layouts.items():
+        for group, other in self.layouts.items():
             if group != layout.group:
                 with contextlib.suppress(DamagedState):  # its turn comes next
                     self._stores[group] = StateStore.open(other)
@@ -133,24 +124,24 @@ class RepairWithoutRaft:
         """Returns the last known memberships. They only say whom to ask, and whom to refuse."""
         stored = filter(None, (store.configuration for store in self._stores.values()))
         parsed = [log_pb2.Configuration.FromString(one) for one in stored]
-        return parsed or [founding_configuration(self._identity)]
+        return parsed or [founding_configuration(self.identity)]
 
     def _others(self) -> list[PeerAddress]:
         members = [
             PeerAddress(replica.node, replica.peer_address)
             for configuration in self._configurations()
             for replica in configuration.replicas
-            if replica.node != self._identity.node
+            if replica.node != self.identity.node
         ]
-        return list(dict.fromkeys([*self._places, *members]))
+        return list(dict.fromkeys([*self.places, *members]))
 
     async def _open_exchange(
         self, server: PeerServer, stack: contextlib.AsyncExitStack
     ) -> SnapshotDownload:
         """Serves this node's packs and healthy states, and returns a downloader for the peers'."""
-        layouts, metrics, limits = self._layouts, self._metrics, PackLimits()
-        links = PeerLinks(self._clients, lambda node: False)
-        files = FileThreads(limits.threads, self._on_fatal)
+        layouts, metrics, limits = self.layouts, self.metrics, PackLimits()
+        links = PeerLinks(self.clients, lambda node: False)
+        files = FileThreads(limits.threads, self.on_fatal)
         stack.push_async_callback(files.close)
 
         if self._stores:  # without any, it could not tell whether a caller was removed
@@ -158,8 +149,8 @@ class RepairWithoutRaft:
                 stores=self._stores,
                 layouts=layouts,
                 locks={group: asyncio.Lock() for group in layouts},
-                founding=founding_configuration(self._identity),
-                space=self._space,
+                founding=founding_configuration(self.identity),
+                space=self.space,
                 metrics=metrics,
                 is_in_doubt=lambda group: self._records[group].damage is not None,
                 is_out_of_space=lambda: False,  # nothing evicts before the groups run
@@ -176,7 +167,7 @@ class RepairWithoutRaft:
             metrics=metrics,
             limits=limits,
             check_replacement=None,
-            check_space=self._space.check_replicated_write,
+            check_space=self.space.check_replicated_write,
             reclaim_space=None,
         )
         return SnapshotDownload(
@@ -184,9 +175,9 @@ class RepairWithoutRaft:
             packs=packs,
             files=files,
             held=held,
-            clients=self._clients,
-            space=self._space,
-            config=self._config,
+            clients=self.clients,
+            space=self.space,
+            config=self.config,
             metrics=metrics,
             await_space=None,
         )
@@ -195,7 +186,7 @@ class RepairWithoutRaft:
         layout, progress = self._layout, self._progress
         record = self._records[layout.group]
         assert record.damage is not None
-        members = Peers(self._identity.cluster_id, self._clients, self._others)
+        members = Peers(self.identity.cluster_id, self.clients, self._others)
 
         while True:
             peers = await members.ask()
@@ -208,7 +199,7 @@ class RepairWithoutRaft:
                 continue
 
             # It need not wait for its turn, because it serves nothing anyway.
-            await stop_if_recurring(self._identity.node, layout, record, peers)
+            await stop_if_recurring(self.identity.node, layout, record, peers)
             progress.repairing = True
             index_min = sources[-1].state(layout.group).applied_index
             progress.repair_error = await stage_snapshot(

@@ -8,6 +8,7 @@ clients nor Raft notice.
 import asyncio
 import collections
 import contextlib
+import dataclasses
 import logging
 from collections.abc import (
     AsyncIterator,
@@ -61,38 +62,28 @@ class DownloadedSnapshot(NamedTuple):
     lost: frozenset[bytes]  # the packs that no node has
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class SnapshotDownload:
     """Downloads snapshots to this disk, at most one per group at a time.
 
     Runs in the core's loop.
     """
 
-    def __init__(
-        self,
-        *,
-        layouts: Mapping[int, GroupLayout],
-        packs: PackReceiver,
-        files: FileThreads,
-        held: DurablePacks,
-        clients: PeerClients,
-        space: DiskReserve,
-        config: RaftConfig,
-        metrics: ClusterMetrics,
-        await_space: Callable[[int], Awaitable[None]] | None,
-    ) -> None:
-        self._layouts = layouts
-        self._packs = packs
-        self._files = files
-        self._held = held
-        self._clients = clients
-        self._space = space
-        self._config = config
-        self._metrics = metrics
+    layouts: Mapping[int, GroupLayout]
+    packs: PackReceiver
+    files: FileThreads
+    held: DurablePacks
+    clients: PeerClients
+    space: DiskReserve
+    config: RaftConfig
+    metrics: ClusterMetrics
+    # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
+    await_space: Callable[[int], Awaitable[None]] | None
+
+    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._wanted: dict[int, frozenset[bytes]] = {}
         self._progress: dict[int, core_pb2.CatchUpProgress] = {}
-        # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
-        self._await_space = await_space
 
     def progress(self, group: int) -> core_pb2.CatchUpProgress | None:
         """Returns the progress of the group's incoming snapshot; None without one."""
@@ -114,7 +105,7 @@ class SnapshotDownload:
         """
         await self._check_space(0)
         manifest = await self._open(sources[0], group, index_min)
-        staged = await self._files.write(StagedSnapshot.begin, self._layouts[group], manifest)
+        staged = await self.files.write(StagedSnapshot.begin, self.layouts[group], manifest)
         log.info(
             "receiving a snapshot",
             extra=fields(
@@ -129,7 +120,7 @@ class SnapshotDownload:
             bytes_total=manifest.database_bytes + manifest.pack_bytes,
             packs_total=manifest.pack_count,
         )
-        pace = RateLimit(self._config.snapshot_bytes_per_s)
+        pace = RateLimit(self.config.snapshot_bytes_per_s)
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self._progress.pop, group)
             stack.callback(self._wanted.pop, group, None)
@@ -138,7 +129,7 @@ class SnapshotDownload:
             await self._check_space(manifest.database_bytes - staged.received_bytes)
             if not staged.complete:
                 await self._read(sources[0], staged, pace)
-                await self._files.write(staged.verify)
+                await self.files.write(staged.verify)
 
             progress.bytes_done, progress.doing = manifest.database_bytes, "packs"
             packs = await self._in_thread(staged.distinct_packs)
@@ -149,11 +140,11 @@ class SnapshotDownload:
     async def _check_space(self, size_bytes: int) -> None:
         """Raises StorageFull, or Unavailable if evictions do not free the space."""
         try:
-            self._space.check_new(size_bytes)
+            self.space.check_new(size_bytes)
         except StorageFull:
-            if self._await_space is None:
+            if self.await_space is None:
                 raise
-            await self._await_space(size_bytes)
+            await self.await_space(size_bytes)
 
     # ---- the database
 
@@ -161,7 +152,7 @@ class SnapshotDownload:
         self, source: PeerAddress, group: int, index_min: int
     ) -> peer_pb2.SnapshotManifest:
         request = peer_pb2.OpenSnapshotRequest(group=group, index_min=index_min)
-        call: Any = self._clients.stub(source).OpenSnapshot(request, timeout=_OPEN_TIMEOUT_S)
+        call: Any = self.clients.stub(source).OpenSnapshot(request, timeout=_OPEN_TIMEOUT_S)
         try:
             manifest: peer_pb2.SnapshotManifest = await call
         except aio.AioRpcError as error:
@@ -183,7 +174,7 @@ class SnapshotDownload:
             database_digest=manifest.database_digest,
             offset=staged.received_bytes,
         )
-        call: Any = self._clients.stub(source, bulk=True).ReadSnapshot(
+        call: Any = self.clients.stub(source, bulk=True).ReadSnapshot(
             request, timeout=TRANSFER_S_MAX
         )
         batch: list[bytes] = []
@@ -207,9 +198,9 @@ class SnapshotDownload:
     async def _write(self, staged: StagedSnapshot, batch: Sequence[bytes], pace: RateLimit) -> None:
         size = sum(map(len, batch))
         await pace(size)
-        self._space.check_new(size)
-        await self._files.write(staged.write, batch)
-        self._metrics.snapshot_bytes.labels(staged.manifest.group, "received").inc(size)
+        self.space.check_new(size)
+        await self.files.write(staged.write, batch)
+        self.metrics.snapshot_bytes.labels(staged.manifest.group, "received").inc(size)
         if (progress := self._progress.get(staged.manifest.group)) is not None:
             progress.bytes_done += size
 
@@ -238,7 +229,7 @@ class SnapshotDownload:
             while waiting and (takes_large or _pack_size(waiting[0]) <= SMALL_BYTES_MAX):
                 pack = waiting.popleft()
                 try:
-                    await self._packs.fetch(sources, pack_header(group, pack), pace=pace)
+                    await self.packs.fetch(sources, pack_header(group, pack), pace=pace)
                 except PackLost as error:
                     log.error(
                         "no node has a pack of a snapshot",
@@ -248,7 +239,7 @@ class SnapshotDownload:
                 progress.packs_done += 1
                 progress.bytes_done += _pack_size(pack)
 
-        count = self._config.snapshot_fetches_max
+        count = self.config.snapshot_fetches_max
         await _run_all(work(n < count) for n in range(count * _SMALL_PER_FETCH))
         return frozenset(lost)
 
@@ -264,18 +255,18 @@ class SnapshotDownload:
                 for batch in batches:
                     headers = [pack_header(group, pack) for pack in batch]
                     request = peer_pb2.FetchPacksRequest(group=group, packs=headers)
-                    if (came := await self._packs.fetch_batch(source, request, pace)) is None:
+                    if (came := await self.packs.fetch_batch(source, request, pace)) is None:
                         break
                     progress.packs_done += len(came)
                     progress.bytes_done += sum(_pack_size(p) for p in batch if p.digest in came)
                     fetched.update(came)
 
-        await _run_all(work() for _ in range(self._config.snapshot_fetches_max))
+        await _run_all(work() for _ in range(self.config.snapshot_fetches_max))
         return await asyncio.to_thread(lambda: [p for p in packs if p.digest not in fetched])
 
     def _missing(self, group: int, packs: Sequence[PackLocation]) -> list[PackLocation]:
         """Returns the files that this disk lacks, the smallest first. Blocks."""
-        held, here = self._held, packs_anywhere(self._layouts[group])
+        held, here = self.held, packs_anywhere(self.layouts[group])
         unseen = (p for p in packs if p.digest not in here or held.is_discarded(group, p.digest))
         return sorted((p for p in unseen if not held.has(group, p.digest)), key=_pack_size)
 
@@ -292,7 +283,7 @@ class SnapshotDownload:
             while True:
                 await asyncio.sleep(KEPT_S_MIN / 4)
                 with contextlib.suppress(aio.AioRpcError):  # then it is not kept, and may suffice
-                    async for _ in self._clients.stub(source).ReadSnapshot(request, timeout=10.0):
+                    async for _ in self.clients.stub(source).ReadSnapshot(request, timeout=10.0):
                         pass
 
         notifier = asyncio.create_task(notify_sender())

@@ -18,7 +18,6 @@ import dataclasses
 import logging
 import time
 from collections.abc import (
-    Awaitable,
     Callable,
     Mapping,
     MutableMapping,
@@ -27,24 +26,17 @@ from collections.abc import (
 from typing import NamedTuple
 
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.pack_files import is_on_disk
-from quorepo.cluster.packs.receiver import PackReceiver
-from quorepo.cluster.peer.clients import PeerAddress, PeerClients
+from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.snapshot.download import SnapshotDownload
 from quorepo.cluster.snapshot.staging import StagedSnapshot
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.inventory import packs_anywhere
-from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     DamagedState,
     FatalError,
@@ -75,59 +67,28 @@ class _Failures(NamedTuple):
     index_min: int = 0  # a state at this index needs no snapshot any more
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class SnapshotReceiver(SnapshotDownload):
     """Downloads and installs a snapshot when this replica is too far behind for the log.
 
     Implements `raft.interface.SnapshotClient`. Runs in the core's event loop.
     """
 
-    def __init__(
-        self,
-        *,
-        replica_id: str,
-        layouts: Mapping[int, GroupLayout],
-        stores: MutableMapping[int, StateStore],
-        locks: Mapping[int, asyncio.Lock],
-        apply: ApplyThread,
-        packs: PackReceiver,
-        files: FileThreads,
-        held: DurablePacks,
-        clients: PeerClients,
-        space: DiskReserve,
-        config: RaftConfig,
-        metrics: ClusterMetrics,
-        on_fatal: Callable[[BaseException], None],
-        is_damaged: Callable[[int], bool],
-        host: Callable[[], RaftHost],
-        await_space: Callable[[int], Awaitable[None]] | None,
-    ) -> None:
-        """`stores` gets the new store of a group; `locks` keep others away from the old store.
+    replica_id: str
+    stores: MutableMapping[int, StateStore]  # gets the new store of a group
+    locks: Mapping[int, asyncio.Lock]  # keep others away from the old store
+    apply: ApplyThread
+    on_fatal: Callable[[BaseException], None]
+    # A damaged replica ignores the leader's offers, because only a healthy peer may repair it.
+    is_damaged: Callable[[int], bool]
+    host: Callable[[], RaftHost]  # a function, because the Raft host needs this object first
 
-        `host` is a function, because the Raft host needs this object first.
-        """
-        super().__init__(
-            layouts=layouts,
-            packs=packs,
-            files=files,
-            held=held,
-            clients=clients,
-            space=space,
-            config=config,
-            metrics=metrics,
-            await_space=await_space,
-        )
-        self._replica_id = replica_id
-        self._stores = stores
-        self._locks = locks
-        self._apply = apply
-        self._on_fatal = on_fatal
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._offers: dict[int, _Offer] = {}
         self._failures: dict[int, _Failures] = {}
         self._running: dict[int, asyncio.Task[None]] = {}
         self._switches: set[asyncio.Task[bool]] = set()
-        self._host = host
-        # A damaged replica ignores the leader's offers, because only a healthy peer may repair it.
-        self._is_damaged = is_damaged
 
     def offered(
         self, group: int, index_min: int, configuration: log_pb2.Configuration, leader: str
@@ -150,7 +111,7 @@ class SnapshotReceiver(SnapshotDownload):
 
     def _open_failures(self, group: int) -> _Failures:
         failures = self._failures.get(group)
-        if failures is None or self._stores[group].applied_index >= failures.index_min:
+        if failures is None or self.stores[group].applied_index >= failures.index_min:
             return _Failures()
         return failures
 
@@ -170,7 +131,7 @@ class SnapshotReceiver(SnapshotDownload):
 
     def _start(self, group: int, offer: _Offer) -> None:
         self._offers[group] = offer
-        if group not in self._running and not self._is_damaged(group):
+        if group not in self._running and not self.is_damaged(group):
             task = self._loop.create_task(self._run(group), name=f"snapshot of group {group}")
             self._running[group] = task
 
@@ -193,11 +154,11 @@ class SnapshotReceiver(SnapshotDownload):
             outcome = "interrupted"
             raise
         except BaseException as error:
-            self._on_fatal(error)
+            self.on_fatal(error)
             raise
         finally:
             self._running.pop(group, None)
-            self._metrics.snapshot_received(group, outcome, time.perf_counter() - started)
+            self.metrics.snapshot_received(group, outcome, time.perf_counter() - started)
 
     async def _pull(self, group: int) -> bool:
         offer = self._offers[group]
@@ -211,7 +172,7 @@ class SnapshotReceiver(SnapshotDownload):
 
     def _sources(self, offer: _Offer) -> list[PeerAddress]:
         """Returns the peers to fetch from; the leader first, because it keeps its log for us."""
-        others = [r for r in offer.configuration.replicas if r.replica_id != self._replica_id]
+        others = [r for r in offer.configuration.replicas if r.replica_id != self.replica_id]
         others.sort(key=lambda r: r.replica_id != offer.leader)
         if not others or others[0].replica_id != offer.leader:
             raise Unavailable(f"replica {offer.leader!r} leads and is in no configuration")
@@ -232,12 +193,12 @@ class SnapshotReceiver(SnapshotDownload):
         The `lost` packs need not be on this disk.
         """
         manifest = staged.manifest
-        host = self._host()
+        host = self.host()
         index, term = manifest.index, manifest.term
 
         try:
-            async with self._locks[group]:
-                if self._is_damaged(group):
+            async with self.locks[group]:
+                if self.is_damaged(group):
                     return False
                 await self._check_packs(host, group, [p for p in packs if p.digest not in lost])
 
@@ -267,8 +228,8 @@ class SnapshotReceiver(SnapshotDownload):
                 raise FatalError.of_disk(error, message) from error
             raise FatalError(message, exit_code=FatalError.EXIT_IO_ERROR) from error
 
-        if begun and lost and self._held.on_lost is not None:
-            self._held.on_lost()  # puts them on record, and looks for them from now on
+        if begun and lost and self.held.on_lost is not None:
+            self.held.on_lost()  # puts them on record, and looks for them from now on
         if begun:
             log.info("snapshot installed", extra=fields(group=group, index=index))
         return begun
@@ -276,7 +237,7 @@ class SnapshotReceiver(SnapshotDownload):
     async def _check_packs(self, host: RaftHost, group: int, packs: Sequence[PackLocation]) -> None:
         """Raises Unavailable if a snapshot's pack is gone from disk; the next offer fetches it.
         `DurablePacks` does not notice lost files, and an installation cannot be undone."""
-        layout, held = self._layouts[group], self._held
+        layout, held = self.layouts[group], self.held
 
         def gone() -> list[bytes]:
             here = packs_anywhere(layout)
@@ -293,9 +254,9 @@ class SnapshotReceiver(SnapshotDownload):
             raise Unavailable(f"{len(lost)} packs of a snapshot were lost here: they are fetched")
 
     def _switch(self, group: int, staged: StagedSnapshot, lost: frozenset[bytes]) -> None:
-        self._apply.pause(group)
-        with self._apply.between_batches(group):  # a load may be making the same folder
-            self._stores[group].close()
+        self.apply.pause(group)
+        with self.apply.between_batches(group):  # a load may be making the same folder
+            self.stores[group].close()
             staged.activate(lost)
-            self._stores[group] = StateStore.open(self._layouts[group])
-        self._apply.resume(group)
+            self.stores[group] = StateStore.open(self.layouts[group])
+        self.apply.resume(group)

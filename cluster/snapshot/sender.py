@@ -50,39 +50,27 @@ class _Copy:
     was_sent: bool = False  # since its last check; so its receiver may have rejected it
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class SnapshotSource:
     """Makes snapshots of this node's groups, and serves them to replicas that are behind.
 
     Runs in the core's event loop.
     """
 
-    def __init__(
-        self,
-        *,
-        stores: Mapping[int, StateStore],
-        layouts: Mapping[int, GroupLayout],
-        locks: Mapping[int, asyncio.Lock],
-        founding: log_pb2.Configuration,
-        space: DiskReserve,
-        metrics: ClusterMetrics,
-        is_in_doubt: Callable[[int], bool],
-        is_out_of_space: Callable[[], bool],
-        monotonic: Callable[[], float] = time.monotonic,
-    ) -> None:
-        """`locks` keep a group's store from being replaced. `founding` is the configuration of a
-        state that has applied none yet. While `is_in_doubt(group)`, no snapshot is offered."""
-        self._stores = stores
-        self._layouts = layouts
-        self._locks = locks
-        self._founding = founding
-        self._space = space
-        self._metrics = metrics
-        self._is_in_doubt = is_in_doubt
-        self._monotonic = monotonic
-        self._copies: dict[int, list[_Copy]] = {group: [] for group in layouts}
-        # A kept copy stops evictions. A sender that fills up would fall behind and need a snapshot
-        # itself, and so would the next one.
-        self._is_cramped = is_out_of_space
+    stores: Mapping[int, StateStore]
+    layouts: Mapping[int, GroupLayout]
+    locks: Mapping[int, asyncio.Lock]  # keep a group's store from being replaced
+    founding: log_pb2.Configuration  # of a state that has applied no configuration yet
+    space: DiskReserve
+    metrics: ClusterMetrics
+    is_in_doubt: Callable[[int], bool]  # while it is true of a group, no snapshot is offered
+    # A kept copy stops evictions. A sender that fills up would fall behind and need a snapshot
+    # itself, and so would the next one.
+    is_out_of_space: Callable[[], bool]
+    monotonic: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        self._copies: dict[int, list[_Copy]] = {group: [] for group in self.layouts}
 
     def pinned_index(self, group: int) -> int | None:
         """Returns the log index of the oldest snapshot that is kept for a peer, beyond which the
@@ -100,17 +88,17 @@ class SnapshotSource:
         """Returns the manifest of a snapshot at `index_min` or later; makes one if needed. Raises
         NotFound, StorageFull, Unavailable."""
         group = request.group
-        if group not in self._stores:
+        if group not in self.stores:
             raise NotFound(f"group {group} is not on this node")
-        if self._is_in_doubt(group):
+        if self.is_in_doubt(group):
             raise Unavailable(f"the state of group {group} is damaged here, or differs from others")
-        async with self._locks[group]:
+        async with self.locks[group]:
             self._expire(group)
             for copy in list(self._copies[group]):
                 if copy.manifest.index >= request.index_min and await self._is_intact(copy):
-                    copy.used_at = self._monotonic()
+                    copy.used_at = self.monotonic()
                     return copy.manifest
-            store = self._stores[group]
+            store = self.stores[group]
             if store.applied_index < request.index_min:
                 raise Unavailable(
                     f"the state of group {group} is at {store.applied_index} here, "
@@ -141,20 +129,20 @@ class SnapshotSource:
         started = time.perf_counter()
         loop = asyncio.get_running_loop()
         path, manifest, files = await loop.run_in_executor(None, self._make_files, group, store)
-        self._metrics.snapshot_made(group, manifest.database_bytes, time.perf_counter() - started)
+        self.metrics.snapshot_made(group, manifest.database_bytes, time.perf_counter() - started)
         log.info(
             "snapshot made",
             extra=fields(group=group, index=manifest.index, bytes=manifest.database_bytes),
         )
-        now = self._monotonic()
+        now = self.monotonic()
         return _Copy(path, manifest, files, now, now)
 
     def _make_files(
         self, group: int, store: StateStore
     ) -> tuple[Path, peer_pb2.SnapshotManifest, frozenset[bytes]]:
-        folder = _folder(self._layouts[group])
+        folder = _folder(self.layouts[group])
         folder.mkdir(mode=0o700, exist_ok=True)
-        self._space.check_new(store.path.stat().st_size)
+        self.space.check_new(store.path.stat().st_size)
         path = folder / f"{uuid.uuid4().hex}.sqlite3"
         try:
             position = store.copy_to(path)
@@ -174,7 +162,7 @@ class SnapshotSource:
         finally:
             connection.close()
         if position.configuration is None:
-            configuration = self._founding
+            configuration = self.founding
         else:
             configuration = log_pb2.Configuration.FromString(position.configuration)
         manifest = peer_pb2.SnapshotManifest(
@@ -217,14 +205,14 @@ class SnapshotSource:
                 chunk = await loop.run_in_executor(None, _read_at, copy.path, offset)
                 await write(peer_pb2.ReadSnapshotResponse(chunk=chunk))
                 offset += len(chunk)
-                self._metrics.snapshot_bytes.labels(request.group, "sent").inc(len(chunk))
+                self.metrics.snapshot_bytes.labels(request.group, "sent").inc(len(chunk))
         finally:
             copy.readers -= 1
-            copy.used_at = self._monotonic()
+            copy.used_at = self.monotonic()
 
     def _expire(self, group: int) -> None:
         """Removes copies that no replica has used for a while."""
-        now, kept_s = self._monotonic(), KEPT_S_MIN if self._is_cramped() else KEPT_S
+        now, kept_s = self.monotonic(), KEPT_S_MIN if self.is_out_of_space() else KEPT_S
         for copy in list(self._copies[group]):
             idle = not copy.readers and now >= copy.used_at + kept_s
             if idle or now >= copy.made_at + _KEPT_S_MAX:

@@ -320,9 +320,9 @@ MUTATIONS: dict[str, Change] = {
     "snapshot acknowledged before the switch (D5)": source(
         snapshots.Snapshots,
         "on_snapshot_offer",
-        "self._snapshot_client.offered(",
-        'self._appending.acknowledge_to(node, message["index"])\n'
-        "        self._snapshot_client.offered(",
+        "self.client.offered(",
+        'self.appending.acknowledge_to(node, message["index"])\n'
+        "        self.client.offered(",
     ),
     "snapshot in place of committed entries (S2)": source(
         snapshots.Snapshots,
@@ -396,7 +396,7 @@ MUTATIONS: dict[str, Change] = {
         "inline_packs_of(command) if command.HasField('transaction') else ()",
     ),
     "one clock is enough": source(
-        _Commands, "_append", "self._log_time.entry_time_ms()", "engine.clock_ms()"
+        _Commands, "_append", "self.log_time.entry_time_ms()", "engine.clock_ms()"
     ),
     "a rewind reopens the window of requests": source(
         apply, "_outside_window", "seen_ms < last.forgotten_ms", "False"
@@ -437,7 +437,7 @@ MUTATIONS |= {
         sweep.Sweeper, "release_unneeded", "digests - named.keys()", "digests"
     ),
     "tier E2: evicts a pack of a snapshot": source(
-        sweep.Sweeper, "release_unneeded", " - self._sent(group)", ""
+        sweep.Sweeper, "release_unneeded", " - self.sent(group)", ""
     ),
     "tier E3: evicts despite a lease": source(
         _Evictor, "_evict", " if not disk.leases.is_used(unit)", ""

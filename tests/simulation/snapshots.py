@@ -79,7 +79,7 @@ class _Source(SnapshotSource):
         state = self._node.states[group]
         for copy in self._copies[group]:
             if copy.manifest.index >= index_min:
-                copy.used_at = self._monotonic()
+                copy.used_at = self.monotonic()
                 return copy.manifest
         if state.applied_index < index_min:
             raise Unavailable("the state is not that far here")
@@ -88,7 +88,7 @@ class _Source(SnapshotSource):
         path = self._node.world.new_file()
         position = state.copy_to(path)
         manifest, files = self._describe(path, position)
-        now = self._monotonic()
+        now = self.monotonic()
         self._copies[group].append(source_module._Copy(path, manifest, files, now, now))
         self._node.world.rules.note_digest(self._node, group, manifest.index, state.digest())
         self._node.world.count("snapshots made")
@@ -97,7 +97,7 @@ class _Source(SnapshotSource):
     def read_now(self, group: int, digest: bytes, offset: int, size: int) -> bytes:
         for copy in self._copies[group]:
             if copy.manifest.database_digest == digest:
-                copy.used_at = self._monotonic()
+                copy.used_at = self.monotonic()
                 return copy.path.read_bytes()[offset : offset + size]
         raise NotFound("this snapshot is not kept here any more")
 

@@ -32,7 +32,7 @@ class CountedCore(FakeCore):
         self._changes = changes
         self._actions = {group: DiskActions(layout) for group, layout in self._layouts.items()}
 
-        held = self._checks._held  # it scans the disk, where a real core asks a set
+        held = self._checks.held  # it scans the disk, where a real core asks a set
         held.has = counters.part(None)(held.has)
 
     def sync(self):

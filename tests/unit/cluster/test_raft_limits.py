@@ -356,7 +356,7 @@ def test_replayed_entries_max_is_the_longest_log_that_a_new_replica_is_sent(
     cluster.run(1.0)
     newcomer = cluster.add_node("n9@1")
     offers: list[int] = []
-    newcomer.group().snapshots._snapshot_client = SimpleNamespace(
+    newcomer.group().snapshots.client = SimpleNamespace(
         offered=lambda group, index, configuration, leader: offers.append(index)
     )
     learner = log_pb2.Replica(replica_id="n9@1", node="n9", stores_packs=True)

@@ -212,7 +212,7 @@ async def test_the_disk_is_not_searched_again_and_again_while_nothing_is_missing
         await scan(group, **how)
 
     monkeypatch.setattr(repair, "scan", counted)
-    monkeypatch.setattr(repair, "_interval_s", 0.001)
+    monkeypatch.setattr(repair, "interval_s", 0.001)
     running = asyncio.create_task(repair.run())
 
     def total() -> int:

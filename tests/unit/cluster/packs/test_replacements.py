@@ -538,7 +538,7 @@ async def test_peer_refuses_a_wrong_replacement_and_takes_a_right_one(
         header = header_of(result, setup.command(result))
         with pytest.raises(InvalidArgument, match="takes no packs that replace"):
             await source.sender.stage(target.peer, header)
-        target.receiver._check_replacement = setup.checks.check_staged
+        target.receiver.check_replacement = setup.checks.check_staged
         await source.sender.stage(target.peer, header)
         assert setup.observed.outcomes == ["passed"]
         header.replacement = setup.command(result, setup.digests[:2]).SerializeToString()

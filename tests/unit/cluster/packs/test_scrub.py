@@ -525,7 +525,7 @@ async def test_scrub_resumes_after_a_restart_but_a_requested_scrub_checks_all_pa
     task.cancel()
     await asyncio.wait([task])
     scrubber, task, released = await stuck_at_second_pack(node, monkeypatch)
-    monkeypatch.setattr(scrubber._schedule, "is_due", lambda: False)
+    monkeypatch.setattr(scrubber.schedule, "is_due", lambda: False)
     await scrubber.verify(core_pb2.CoreVerifyRequest(start=asked))
     released.set()
     async with asyncio.timeout(60):
@@ -645,7 +645,7 @@ async def test_damaged_pack_that_no_node_has_is_healed_from_the_tier(node: Node,
             stage_pack(node.layout, name, CONTENTS[0], index_of(CONTENTS[0]))
         return is_stored
 
-    node.scrubber._from_store = from_store
+    node.scrubber.from_store = from_store
     report = await one_pass(node.scrubber)
     assert [fault.healed for fault in report.faults] == [is_stored]
     assert node.paths(digest)[0].read_bytes() == (CONTENTS[0] if is_stored else damaged)

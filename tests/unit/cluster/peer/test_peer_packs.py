@@ -384,7 +384,7 @@ async def test_transfer_is_aborted_if_the_disk_fills_meanwhile(lab: Lab) -> None
         if len(asked) > 2:  # somebody else writes too
             raise StorageFull("below the reserve")
 
-    two.receiver._check_space = check
+    two.receiver.check_space = check
     with pytest.raises(StorageFull, match="below the reserve"):
         await one.sender.stage(two.peer, LARGE.header)
     assert asked[0] == len(LARGE.pack) + len(LARGE.index)
@@ -405,7 +405,7 @@ async def test_a_pack_without_space_waits_for_evictions(lab: Lab) -> None:
     async def reclaim_space(size_bytes: int) -> None:
         freed.append(size_bytes)
 
-    two.receiver._check_space, two.receiver._reclaim_space = check, reclaim_space
+    two.receiver.check_space, two.receiver.reclaim_space = check, reclaim_space
     await one.sender.stage(two.peer, LARGE.header)
     assert_holds(two, LARGE)
     assert not two.receiver.lacks_space
@@ -425,7 +425,7 @@ async def test_concurrent_transfers_cannot_reserve_the_same_free_space(lab: Lab)
         if size_bytes > 1.5 * len(LARGE.pack):
             raise StorageFull("below the reserve")
 
-    two.receiver._check_space = check
+    two.receiver.check_space = check
     first = asyncio.ensure_future(two.receiver.fetch([one.peer], LARGE.header, pace=pace))
     await wait_until(lambda: bool(two.receiver._arrivals))
     with pytest.raises(StorageFull, match="below the reserve"):
@@ -491,12 +491,12 @@ async def test_a_sender_that_stalls_does_not_hold_up_a_fetch(lab, monkeypatch, c
     monkeypatch.setattr(transfers, "_POLL_INTERVAL_S", 0.01)
     one, two, three = [await lab.node(name) for name in ("n1", "n2", "n3")]
     SMALL.put(two.layout)
-    three.receiver._links._is_unreached = lambda node: cause == "unreached" and node == "n1"
-    three.receiver._limits = PackLimits(silence_s=0.05 if cause == "silent" else 3600)
+    three.receiver.links._is_unreached = lambda node: cause == "unreached" and node == "n1"
+    three.receiver.limits = PackLimits(silence_s=0.05 if cause == "silent" else 3600)
     call = one.clients.stub(three.peer).StagePack()
     await call.write(peer_pb2.StagePackRequest(header=SMALL.header))
     assert "no progress" in await call.details()
-    three.receiver._limits = PackLimits()
+    three.receiver.limits = PackLimits()
     await three.receiver.fetch([two.peer], SMALL.header)
     assert three.held.has(1, SMALL.header.digest)
 
@@ -664,7 +664,7 @@ async def test_stream_without_a_digest_may_use_only_half_of_the_free_space(lab, 
         if size + sum(file.stat().st_size for file in two.layout.quarantine.iterdir()) > 6_000_000:
             raise StorageFull("no space")
 
-    monkeypatch.setattr(two.receiver, "_check_space", check_space)
+    monkeypatch.setattr(two.receiver, "check_space", check_space)
     named.set()
     with pytest.raises(StorageFull):
         await stream_unnamed(one, two, LARGE.pack[: 4 * 2**20], named)
