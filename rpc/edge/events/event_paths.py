@@ -4,6 +4,7 @@ Goes by the caller's rights now, not by those at the time of the change. No even
 temporary path of an import or a restore.
 """
 
+import dataclasses
 import json
 import math
 from dataclasses import replace
@@ -97,15 +98,13 @@ def topics_of(
     return topics
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class EventPaths:
     """Filters events, and the repository paths in them, by the watcher's permissions."""
 
-    def __init__(
-        self, directory: Directory, guard: Guard, visible_repositories: VisibleRepositories
-    ) -> None:
-        self._directory = directory
-        self._guard = guard
-        self._visible_repositories = visible_repositories
+    directory: Directory
+    guard: Guard
+    visible_repositories: VisibleRepositories
 
     def topics(self, identity: Identity) -> set[str]:
         """Returns the keys (*topics*) that a user's event stream subscribes to, such as repository
@@ -118,7 +117,7 @@ class EventPaths:
                 return reach
         if identity.role != "none":
             return {ALL_REPOSITORIES}
-        return {f"/{subject}" for subject in subjects_of(self._directory, identity.account)}
+        return {f"/{subject}" for subject in subjects_of(self.directory, identity.account)}
 
     def shown(
         self, identity: Identity, change: TransactionRow | PathChange, now: CurrentLocation
@@ -168,14 +167,14 @@ class EventPaths:
 
         if now.tombstone is not None:
             deleted = replace(now.tombstone, deleted_path=path)
-            if not self._visible_repositories.could_read(identity, deleted):
+            if not self.visible_repositories.could_read(identity, deleted):
                 return False
             # Nobody can revoke a grant that ended with the repository. So such a grant shows
             # the deletion, but all other events need a right that still exists.
             if _is_deletion(change):
                 return True
 
-        return self._guard.may(identity, "read", Resource(path or "/", change.repository_id))
+        return self.guard.may(identity, "read", Resource(path or "/", change.repository_id))
 
     def _was_reader(self, identity: Identity, path: str, key: str, log_index: int) -> bool:
         """Returns whether the caller may learn that a repository had `path` at `log_index`.
@@ -183,12 +182,12 @@ class EventPaths:
         A right follows a repository through renames, but must not uncover its earlier paths.
         """
         bare = Resource(path)
-        if self._guard.may(identity, "read", bare):
+        if self.guard.may(identity, "read", bare):
             return True
         if not all(limit.allows("read", bare) for limit in identity.limits):
             return False
-        subjects = subjects_of(self._directory, identity.account)
-        return not self._directory.rows(callers.granted_since, subjects, key, log_index)
+        subjects = subjects_of(self.directory, identity.account)
+        return not self.directory.rows(callers.granted_since, subjects, key, log_index)
 
 
 def _is_deletion(change: TransactionRow | PathChange) -> bool:

@@ -8,6 +8,7 @@ deadline: a node that does not answer is shown as not reachable. Must not assess
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import itertools
 import time
@@ -50,43 +51,33 @@ _IDENTIFY_TIMEOUT_S = 1.0
 _STALLED_S = 300
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ClusterStatus:
     """Collects the status of the whole cluster as this node sees it, rebuilt for each call."""
 
-    def __init__(
-        self,
-        core: Core,
-        features: FeatureChecks,
-        node_reports: NodeReports,
-        own_status: OwnStatus,
-        peers: PeerChannels,
-        readiness: Readiness,
-        states: States,
-        backup: BackupSection,
-        cluster: ClusterSection,
-        node: NodeSection,
-    ) -> None:
-        self._core = core
-        self._features = features
-        self._node_reports = node_reports
-        self._own_status = own_status
-        self._peers = peers
-        self._readiness = readiness
-        self._states = states
-        self._backup = backup
-        self._cluster = cluster
-        self._node = node
-        self._directory = states.reader(GROUP_DIRECTORY)
+    core: Core
+    features: FeatureChecks
+    node_reports: NodeReports
+    own_status: OwnStatus
+    peers: PeerChannels
+    readiness: Readiness
+    states: States
+    backup: BackupSection
+    cluster: ClusterSection
+    node: NodeSection
+
+    def __post_init__(self) -> None:
+        self._directory = self.states.reader(GROUP_DIRECTORY)
         self._fresh_at: dict[str, float] = {}  # of learners by replica id, on the monotonic clock
         self._round_trips_ms: dict[str, float] = {}  # of the last status
-        self._restored_voters = restored_voters(node.data_dir)
+        self._restored_voters = restored_voters(self.node.data_dir)
 
     def troubled_mirror_paths(self) -> list[str]:
         """Returns the paths of the mirrors that fail, have a warning or are suspended.
 
         They are for their admins, so `take` omits them.
         """
-        return list(dict.fromkeys(self._features.troubled_mirrors()))
+        return list(dict.fromkeys(self.features.troubled_mirrors()))
 
     def stuck_webhooks(self) -> list[str]:
         """Returns the names of the webhooks whose deliveries are stuck and need an admin.
@@ -94,7 +85,7 @@ class ClusterStatus:
         They include paths and owners, so they are only for admins of `/`. The status from `take`
         omits them, because the cluster page shows it to all readers.
         """
-        return self._features.stuck_webhooks()
+        return self.features.stuck_webhooks()
 
     async def stalled_moves(self) -> list[FolderMove]:
         """Returns the folders' moves that have stood still for some minutes. `take` only counts
@@ -102,7 +93,7 @@ class ClusterStatus:
         """
         lookup = functools.partial(stalled_moves, since_ms=int(1000 * (time.time() - _STALLED_S)))
         try:
-            return await self._states.in_thread(lambda: self._directory.read(lookup))
+            return await self.states.in_thread(lambda: self._directory.read(lookup))
         except Unavailable:  # the status must come without a state too
             return []
 
@@ -110,27 +101,27 @@ class ClusterStatus:
         self, timeout_s: float = CORE_TIMEOUT_S, *, this_node_only: bool = False
     ) -> cluster_pb2.GetStatusResponse:
         """Collects the cluster's status. Works without a leader, and without a core."""
-        own_name = self._node.name
+        own_name = self.node.name
         rows = [] if this_node_only else await self._registered()
         others = [row for row in rows if row.name != own_name]
 
         # A task, because each check also awaits it, for the core's routes to its node.
-        core_status = asyncio.ensure_future(self._own_status.core_status(timeout_s))
+        core_status = asyncio.ensure_future(self.own_status.core_status(timeout_s))
         status, checked = await asyncio.gather(
             core_status,
             asyncio.gather(*(self._check(row, core_status, timeout_s) for row in others)),
         )
         self._round_trips_ms = {link.peer: link.round_trip_ms for link in status.condition.links}
 
-        own = self._own_status.message(status, caught_up=self._readiness.caught_up)
+        own = self.own_status.message(status, caught_up=self.readiness.caught_up)
         for row in others:
-            if cause := self._peers.failed_handshakes.get(row.grpc_address):
+            if cause := self.peers.failed_handshakes.get(row.grpc_address):
                 own.failed_handshakes.add(peer=row.name, port="gRPC", cause=cause)
 
         nodes = [own] if this_node_only else await self._all_nodes(own, checked, rows, status)
-        self._node_reports.add_reports(nodes, status)
+        self.node_reports.add_reports(nodes, status)
 
-        backup = backup_status(status, self._backup)
+        backup = backup_status(status, self.backup)
         tier = await self._tier(status)
         has_removed = any(group.removed_replica_ids for group in status.groups)
         return cluster_pb2.GetStatusResponse(
@@ -139,7 +130,7 @@ class ClusterStatus:
             nodes=sorted(nodes, key=lambda node: node.name),
             groups=[group_message(group) for group in status.groups],
             level=status.cluster_level,
-            troubled_mirrors=len(self._features.troubled_mirrors()),
+            troubled_mirrors=len(self.features.troubled_mirrors()),
             stalled_moves=["" for _ in await self.stalled_moves()],
             backup=backup if backup.enabled else None,
             tier=tier if tier.enabled else None,
@@ -161,7 +152,7 @@ class ClusterStatus:
         )  # sets `member`, which later steps read
 
         addresses = [node.peer_address for node in checked if node.member != "removed"]
-        self._node_reports.is_dns_stalled = self._peers.is_dns_stalled(addresses)
+        self.node_reports.is_dns_stalled = self.peers.is_dns_stalled(addresses)
 
         add_level_waits(nodes, rows, status.cluster_level)
         self._add_ages(nodes[1:], status)
@@ -175,21 +166,21 @@ class ClusterStatus:
 
     def _joins_by(self) -> str:
         """Returns how a new node joins the cluster, according to this node's configuration."""
-        if self._cluster.peers:
+        if self.cluster.peers:
             return "peers"
-        return "token" if self._cluster.tls.ca_key_file else "join"
+        return "token" if self.cluster.tls.ca_key_file else "join"
 
     async def _check(
         self, row: NodeRow, core_status: Awaitable[core_pb2.CoreStatus], timeout_s: float
     ) -> cluster_pb2.NodeStatus:
         """Checks whether another node serves, and whether its names resolve."""
         ready, unresolved = await asyncio.gather(
-            self._health(row, timeout_s), self._peers.unresolved_host(row)
+            self._health(row, timeout_s), self.peers.unresolved_host(row)
         )
 
         routes = (await core_status).condition.routes
         ips = [ip for route in routes if route.peer == row.name for ip in route.ips]
-        is_new = self._peers.set_route(row.grpc_address, ips)
+        is_new = self.peers.set_route(row.grpc_address, ips)
         if ready is None and unresolved and ips and is_new:
             ready = await self._health(row, timeout_s)
 
@@ -200,15 +191,15 @@ class ClusterStatus:
     async def _health(self, row: NodeRow, timeout_s: float) -> bool | None:
         needed_s = _PEER_TIMEOUT_S + 2 * self._round_trips_ms.get(row.name, 0.0) / 1000
         timeout_s = min(timeout_s, needed_s, _PEER_TIMEOUT_S_MAX)
-        return await self._peers.health(row.grpc_address, timeout_s)
+        return await self.peers.health(row.grpc_address, timeout_s)
 
     async def _tier(self, status: core_pb2.CoreStatus) -> tier_pb2.TierStatus:
         figures = functools.partial(status_from_state, time.time_ns() // 1_000_000)
         try:
-            tier = await self._states.in_group(GROUP_STORAGE, figures)
+            tier = await self.states.in_group(GROUP_STORAGE, figures)
         except Unavailable:  # no state yet
             return tier_pb2.TierStatus()
-        tier.has_backup = bool(self._backup.url)
+        tier.has_backup = bool(self.backup.url)
         add_reports(tier, status)
         return tier
 
@@ -242,9 +233,7 @@ class ClusterStatus:
         self, node: cluster_pb2.NodeStatus, own: cluster_pb2.NodeStatus, own_cluster: str
     ) -> None:
         with contextlib.suppress(Unavailable):  # shown as it is
-            found = await self._core.identify_node(
-                node.name, node.peer_address, _IDENTIFY_TIMEOUT_S
-            )
+            found = await self.core.identify_node(node.name, node.peer_address, _IDENTIFY_TIMEOUT_S)
             if found.cluster_id and found.cluster_id != own_cluster:
                 node.other_cluster_id = found.cluster_id
                 node.other_cluster_removed_us = found.removed_us
@@ -258,7 +247,7 @@ class ClusterStatus:
         if not removed:
             return
         with contextlib.suppress(Unavailable):  # no state yet
-            rows = await self._states.in_thread(
+            rows = await self.states.in_thread(
                 lambda: self._directory.read(lambda state: configurations(state, HISTORY_ROWS_MAX))
             )
             for alone, before in itertools.pairwise(row.configuration for row in rows):
@@ -271,13 +260,13 @@ class ClusterStatus:
 
     async def _registered(self) -> list[NodeRow]:
         try:
-            return await self._states.in_thread(self._directory.nodes)
+            return await self.states.in_thread(self._directory.nodes)
         except Unavailable:  # no state yet: the node is forming its cluster
             return []
 
     async def _draining(self) -> frozenset[str]:
         try:
-            wanted = await self._states.in_thread(lambda: self._directory.read(desired_members))
+            wanted = await self.states.in_thread(lambda: self._directory.read(desired_members))
         except Unavailable:  # no state yet
             return frozenset()
         return wanted.draining

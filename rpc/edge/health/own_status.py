@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import Callable
 
 from quorepo import __version__
@@ -25,32 +26,20 @@ from quorepo.v1 import cluster_pb2
 _READ_TIMEOUT_S = 0.5
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class OwnStatus:
     """Collects this node's own status: the core's status and the edge's load."""
 
-    def __init__(
-        self,
-        core: Core,
-        derivation: Derivation,
-        directory: Directory,
-        features: FeatureChecks,
-        fetch_cache: FetchCache,
-        pack_switch: PackSwitch,
-        push_slots: PushSlots,
-        stale_reads: StaleReads,
-        workers: WorkerPool,
-        config: NodeConfig,
-    ) -> None:
-        self._core = core
-        self._derivation = derivation
-        self._directory = directory
-        self._features = features
-        self._fetch_cache = fetch_cache
-        self._pack_switch = pack_switch
-        self._push_slots = push_slots
-        self._stale_reads = stale_reads
-        self._workers = workers
-        self._config = config
+    core: Core
+    derivation: Derivation
+    directory: Directory
+    features: FeatureChecks
+    fetch_cache: FetchCache
+    pack_switch: PackSwitch
+    push_slots: PushSlots
+    stale_reads: StaleReads
+    workers: WorkerPool
+    config: NodeConfig
 
     async def core_status(
         self, timeout_s: float, *, this_node_only: bool = False
@@ -59,11 +48,11 @@ class OwnStatus:
         its last failure.
         """
         try:
-            return await self._core.status(
+            return await self.core.status(
                 min(timeout_s, CORE_TIMEOUT_S), this_node_only=this_node_only
             )
         except Unavailable:  # the edge lives, its core does not: that is worth showing
-            node = self._config.node
+            node = self.config.node
             status = core_pb2.CoreStatus(node=node.name, phase=NodePhase.NO_CORE)
 
         if not this_node_only:
@@ -77,7 +66,7 @@ class OwnStatus:
         """Builds this node's status message for the API. It omits `maintenance_runs`, which depends
         on the caller.
         """
-        config, behind_ms = self._config, self._stale_reads.behind_ms
+        config, behind_ms = self.config, self.stale_reads.behind_ms
         return cluster_pb2.NodeStatus(
             name=config.node.name,
             replica_id=status.replica_id,
@@ -100,22 +89,22 @@ class OwnStatus:
 
     def maintenance_runs(self, is_visible: Callable[[str], bool]) -> list[str]:
         """Describes the running and waiting maintenance of the paths that `is_visible` accepts."""
-        return [f"{kind} {path}" for kind, path in self._pack_switch.running if is_visible(path)]
+        return [f"{kind} {path}" for kind, path in self.pack_switch.running if is_visible(path)]
 
     def _serving(self) -> cluster_pb2.ServingStatus:
         return cluster_pb2.ServingStatus(
-            answers_kept=self._fetch_cache.pack_count,
-            answers_bytes=self._fetch_cache.bytes_held,
-            answers_bytes_max=self._config.limits.fetch_cache_bytes_max,
-            workers=max(self._config.workers.count, self._workers.running),  # with spare ones
-            jobs_running=self._workers.running,
-            jobs_waiting=self._workers.queued,
-            jobs_waiting_max=self._config.workers.queue_max,
-            pushes_running=self._push_slots.running,
-            pushes_waiting=self._push_slots.waiting,
-            packs_to_derive=self._derivation.waiting,
-            imports_running=len(self._features.running_imports()),
-            imports_running_max=self._config.imports.concurrent_max,
-            state_age_ms=self._stale_reads.age_ms,
-            access_age_ms=self._directory.age_ms,
+            answers_kept=self.fetch_cache.pack_count,
+            answers_bytes=self.fetch_cache.bytes_held,
+            answers_bytes_max=self.config.limits.fetch_cache_bytes_max,
+            workers=max(self.config.workers.count, self.workers.running),  # with spare ones
+            jobs_running=self.workers.running,
+            jobs_waiting=self.workers.queued,
+            jobs_waiting_max=self.config.workers.queue_max,
+            pushes_running=self.push_slots.running,
+            pushes_waiting=self.push_slots.waiting,
+            packs_to_derive=self.derivation.waiting,
+            imports_running=len(self.features.running_imports()),
+            imports_running_max=self.config.imports.concurrent_max,
+            state_age_ms=self.stale_reads.age_ms,
+            access_age_ms=self.directory.age_ms,
         )

@@ -1,5 +1,6 @@
 """The pages of refs: branches, tags and the ref log."""
 
+import dataclasses
 import functools
 import heapq
 import itertools
@@ -50,16 +51,14 @@ class ListedRef(NamedTuple):
     tag: TagSummary | None  # of an annotated tag
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RefLists:
     """Serves the web pages `branches`, `tags` and `ref-log`."""
 
-    def __init__(
-        self, history: HistoryReads, states: States, visible_refs: VisibleRefs, api: ApiSection
-    ) -> None:
-        self._history = history
-        self._states = states
-        self._visible_refs = visible_refs
-        self._api = api
+    history: HistoryReads
+    states: States
+    visible_refs: VisibleRefs
+    api: ApiSection
 
     def routes(self) -> list[Route]:
         """Returns the URL routes of the pages of branches, tags and the ref log. The ref log needs
@@ -92,7 +91,7 @@ class RefLists:
             shown = itertools.islice(rows, (number - 1) * _ROWS, number * _ROWS + 1)
             return len(table), [_listed(history, view, prefix, row) for row in shown]
 
-        count, refs = await self._history.read(view, read)
+        count, refs = await self.history.read(view, read)
         return await page.render(
             "refs.html",
             refs=refs[:_ROWS],
@@ -116,15 +115,15 @@ class RefLists:
             page.number("revision", view.row.counter + 1, _NUMBER_MAX),
             page.number("position", 0, _NUMBER_MAX),
         )
-        hidden = self._visible_refs.hidden_from(page.identity)
+        hidden = self.visible_refs.hidden_from(page.identity)
 
         def read(state: Connection) -> tuple[list[LoggedChange], Start | None, int]:
             cut = repository_cut(state, view.repository_id)
             found = logged_changes(state, view, start, _ROWS, names, hidden)
             return *found, cut.time_ms if cut else 0
 
-        changes, following, cut_ms = await self._states.in_group(view.group, read)
-        marks = await are_forced(self._history, view, changes, self._api.read_timeout_s)
+        changes, following, cut_ms = await self.states.in_group(view.group, read)
+        marks = await are_forced(self.history, view, changes, self.api.read_timeout_s)
         return await page.render(
             "ref_log.html",
             changes=list(zip(changes, marks, strict=True)),
@@ -143,7 +142,7 @@ class RefLists:
             return {oid: _WITHOUT_PAGE[kinds.get(oid)] for oid in oids if kinds.get(oid) != COMMIT}
 
         try:
-            return await self._history.read(view, read)
+            return await self.history.read(view, read)
         except DamagedPack, LimitExceeded, Unavailable:
             return {}  # the log leads back from a mistake, so it must not fail for its labels
 

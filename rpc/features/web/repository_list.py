@@ -1,5 +1,7 @@
 """`/` and `/team/`: the repositories that the visitor may read, in the order of their paths."""
 
+import dataclasses
+
 from aiohttp import web
 
 from quorepo.rpc.edge.access.former_paths import served_resource
@@ -14,28 +16,26 @@ _PAGE_ROWS = 50
 _EXAMPLE = "team/app"  # an empty list shows how to create it
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RepositoryList:
     """Serves the web page that lists the repositories that a visitor may read.
 
     Reads no refs and no packs, so a row costs the same for every repository.
     """
 
-    def __init__(
-        self, directory: Directory, guard: Guard, visible_repositories: VisibleRepositories
-    ) -> None:
-        self._directory = directory
-        self._guard = guard
-        self._visible_repositories = visible_repositories
+    directory: Directory
+    guard: Guard
+    visible_repositories: VisibleRepositories
 
     async def page(self, page: Page, folder: str) -> web.Response:
         """Serves the list of repositories below `folder`, which is empty or ends with a slash."""
-        await self._directory.confirm()
+        await self.directory.confirm()
         words, after = page.param("q").strip(), page.param("after")
-        found, following = await self._visible_repositories.readable_page(
+        found, following = await self.visible_repositories.readable_page(
             page.identity, after, _PAGE_ROWS + 1, folder, words
         )
         rows = [
-            (at.path, row, is_public(self._directory, Resource(at.path, at.repository_id)))
+            (at.path, row, is_public(self.directory, Resource(at.path, at.repository_id)))
             for at, row in found[:_PAGE_ROWS]
         ]
         if len(found) > _PAGE_ROWS:
@@ -47,19 +47,19 @@ class RepositoryList:
             rows=rows,
             first_url=after and page.urls.folder(folder, q=words),
             next_url=following and page.urls.folder(folder, q=words, after=following),
-            may_create=self._guard.may(page.identity, "create", Resource(_EXAMPLE)),
+            may_create=self.guard.may(page.identity, "create", Resource(_EXAMPLE)),
             example=_EXAMPLE,
-            is_cut_off=self._directory.is_cut_off,
+            is_cut_off=self.directory.is_cut_off,
         )
 
     async def leads_to_repository(self, identity: Identity, path: str) -> bool:
         """Returns whether `path` is the current or former path of a repository that the visitor may
         read.
         """
-        await self._directory.confirm()
-        served = served_resource(self._directory, path)
-        return bool(served.repository_id) and self._guard.may(identity, "read", served)
+        await self.directory.confirm()
+        served = served_resource(self.directory, path)
+        return bool(served.repository_id) and self.guard.may(identity, "read", served)
 
     async def has_any(self, identity: Identity, folder: str) -> bool:
         """Returns whether the visitor may read a repository below the folder."""
-        return any(await self._visible_repositories.readable_page(identity, "", 1, folder))
+        return any(await self.visible_repositories.readable_page(identity, "", 1, folder))

@@ -1,5 +1,6 @@
 """The page that searches the contents or the names of the files of one commit."""
 
+import dataclasses
 import itertools
 from typing import Any, NamedTuple
 
@@ -42,19 +43,17 @@ class _File(NamedTuple):
     is_pointer: bool = False  # of an LFS file
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class SearchPage:
     """Serves a repository's file search: `search?q=TEXT&in=KIND&rev=REV&path=FOLDER&case=on`.
 
     A later page adds `at=COMMIT&after=PATH&line=N`, so a push in between makes it skip nothing.
     """
 
-    def __init__(
-        self, commits: VisibleCommits, history: HistoryReads, reads: Reads, api: ApiSection
-    ) -> None:
-        self._history = history
-        self._reads = reads
-        self._api = api
-        self._commits = commits
+    commits: VisibleCommits
+    history: HistoryReads
+    reads: Reads
+    api: ApiSection
 
     def routes(self) -> list[Route]:
         """Returns the routes that `Site` registers."""
@@ -63,7 +62,7 @@ class SearchPage:
     async def search(self, page: RepositoryPage) -> web.Response:
         """Serves the search page. An error keeps the form, so that the visitor can correct it."""
         view = page.view
-        choices = await ref_choices(self._reads.states, view)
+        choices = await ref_choices(self.reads.states, view)
         rev = page.param_bytes("rev").strip() or default_name(view)
         is_empty = not view.refs and head_of(view) is None
         values: dict[str, Any] = {"found": None, "problem": None}
@@ -91,12 +90,12 @@ class SearchPage:
         if kind not in _KINDS:
             raise InvalidArgument(f"'in' must be one of {', '.join(_KINDS)}")
 
-        commit = tip = (await self._commits.named(view, rev, may_write=page.may_write)).commit
+        commit = tip = (await self.commits.named(view, rev, may_write=page.may_write)).commit
         if (pinned := page.param_bytes("at")) and pinned != tip.hex().encode():
             commit = await self._pinned_commit(page, pinned)
 
         folder = normal_path(page.param_bytes("path").strip().strip(b"/"))
-        tree = await self._history.read(
+        tree = await self.history.read(
             view, lambda history: _root_with(history, commit, folder, rev), small=True
         )
         find = self._names if kind == "names" else self._lines
@@ -119,7 +118,7 @@ class SearchPage:
     async def _pinned_commit(self, page: RepositoryPage, name: bytes) -> bytes:
         """Resolves the commit that a search's first page was made of. Raises NotFound."""
         try:
-            return (await self._commits.named(page.view, name, may_write=page.may_write)).commit
+            return (await self.commits.named(page.view, name, may_write=page.may_write)).commit
         except NotFound:
             raise NotFound(
                 "the commit of its first page is no longer available",
@@ -127,7 +126,7 @@ class SearchPage:
             ) from None
 
     async def _lines(self, page: RepositoryPage, tree: bytes, folder: bytes) -> Page[_File]:
-        api = self._api
+        api = self.api
         query = Search(
             tree=tree,
             pattern=page.param_bytes("q"),
@@ -150,7 +149,7 @@ class SearchPage:
             has_more = found.truncated_by == "matches_max"
             return Page(items, has_more, "" if has_more else found.truncated_by)
 
-        return await self._history.ask(
+        return await self.history.ask(
             page.view, Search, lambda _: query, finish, api.read_timeout_s
         )
 
@@ -163,8 +162,8 @@ class SearchPage:
         def finish(_: History, found: Page[bytes]) -> Page[_File]:
             return Page([_File(path, []) for path in found.items], found.more)
 
-        return await self._history.ask(
-            page.view, NamedFiles, lambda _: query, finish, self._api.read_timeout_s
+        return await self.history.ask(
+            page.view, NamedFiles, lambda _: query, finish, self.api.read_timeout_s
         )
 
 

@@ -1,6 +1,7 @@
 """`/-/sign-in` and `/-/sign-out`: the only forms that are posted."""
 
 import asyncio
+import dataclasses
 import re
 from collections.abc import Container
 from urllib.parse import parse_qs
@@ -33,16 +34,14 @@ _COOKIE_AGE_S = 4 * LIFE_S
 _OWN_TARGET = re.compile(r"/(?!/)[\w.~/%?&=+-]*", re.ASCII)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class SignIn:
     """Signs a browser in by exchanging a token for a cookie, and out by ending its session."""
 
-    def __init__(
-        self, cookies: Cookies, demo_link: DemoLink, logins: Logins, refused_logins: RefusedLogins
-    ) -> None:
-        self._cookies = cookies
-        self._demo_link = demo_link
-        self._logins = logins
-        self._refused_logins = refused_logins
+    cookies: Cookies
+    demo_link: DemoLink
+    logins: Logins
+    refused_logins: RefusedLogins
 
     async def sign_in(self, page: Page) -> web.Response:
         """Serves the sign-in form, and signs a browser in with a posted token or with the code in a
@@ -52,13 +51,13 @@ class SignIn:
             if page.request.method == "POST":
                 _refuse_other_sites(page)
                 token = await _posted_token(page.request)
-                return await self._signed_in(page, await self._logins.by_header(f"Bearer {token}"))
+                return await self._signed_in(page, await self.logins.by_header(f"Bearer {token}"))
             if code := page.param_bytes("demo"):
-                return await self._signed_in(page, await self._demo_link.holder(code))
-            if not (await self._cookies.holder(page.request.cookies)).user:
-                page.session_end = await self._cookies.end_of(page.request.cookies)
+                return await self._signed_in(page, await self.demo_link.holder(code))
+            if not (await self.cookies.holder(page.request.cookies)).user:
+                page.session_end = await self.cookies.end_of(page.request.cookies)
         except Unauthenticated as error:
-            self._refused_logins.report_error("http", page.request.remote or "", "", error)
+            self.refused_logins.report_error("http", page.request.remote or "", "", error)
             problem = (
                 f"the sign-in was refused: {error.message}. Check that you copied the whole token, "
                 "and get a new one if it has expired or was revoked"
@@ -76,7 +75,7 @@ class SignIn:
         _refuse_other_sites(page)
 
         try:
-            await self._cookies.sign_out(page.request.cookies)
+            await self.cookies.sign_out(page.request.cookies)
         except QuorepoError as error:
             problem = (
                 f"this browser is signed out, but a copy of its cookie may still work "
@@ -89,7 +88,7 @@ class SignIn:
     async def _remove_cookies(
         self, page: Page, response: web.Response, kept: Container[str] = ()
     ) -> None:
-        for name in await self._cookies.names():
+        for name in await self.cookies.names():
             if name in page.request.cookies and name not in kept:
                 # Chromium's Back button shows even a `no-store` page until its cookies change. For
                 # the first page after a sign-in it overlooks one change, so we make two.
@@ -98,7 +97,7 @@ class SignIn:
                 response.del_cookie(name, path=path)
 
     async def _signed_in(self, page: Page, identity: Identity) -> web.Response:
-        cookies = await self._cookies.sealed(identity)
+        cookies = await self.cookies.sealed(identity)
         response = page.redirect(page.urls.prefix + _next(page))
         response.headers["Cache-Control"] = "no-store"
         # The browser knows best: a proxy may hide TLS, and a node may be opened beside its proxy.

@@ -3,6 +3,7 @@ at that time.
 """
 
 import contextlib
+import dataclasses
 from contextlib import AbstractContextManager
 
 from quorepo.cluster.state.machine.lookups import access
@@ -45,35 +46,23 @@ def delivery_of(due: PendingDelivery) -> Delivery:
     )
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Deliverer:
     """Sends one webhook request, after it has checked the rights of the webhook's owner.
 
     Lives in the edge's event loop.
     """
 
-    def __init__(
-        self,
-        bodies: GithubEvents,
-        directory: Directory,
-        guard: Guard,
-        owners: Owners,
-        pages: Pages,
-        reads: Reads,
-        sender: Sender,
-        outbound_policy: OutboundPolicy,
-        clock: Clock,
-        metrics: EdgeMetrics,
-    ) -> None:
-        self._bodies = bodies
-        self._directory = directory
-        self._guard = guard
-        self._owners = owners
-        self._pages = pages
-        self._reads = reads
-        self._sender = sender
-        self._outbound_policy = outbound_policy
-        self._clock = clock
-        self._metrics = metrics
+    bodies: GithubEvents
+    directory: Directory
+    guard: Guard
+    owners: Owners
+    pages: Pages
+    reads: Reads
+    sender: Sender
+    outbound_policy: OutboundPolicy
+    clock: Clock
+    metrics: EdgeMetrics
 
     def owner(self, webhook: Webhook, last_path: str = "") -> Identity | None:
         """Returns the identity of the webhook's owner, or None if the owner's permission ended with
@@ -83,10 +72,10 @@ class Deliverer:
         """
         scope, record = webhook.scope, webhook.stored.owner
         if scope.endswith("/"):
-            return self._owners.admin_of(record, "webhook", Resource(scope), webhook_id=webhook.id)
+            return self.owners.admin_of(record, "webhook", Resource(scope), webhook_id=webhook.id)
         path = self._path(scope)
         try:
-            return self._owners.admin_of(
+            return self.owners.admin_of(
                 record, "webhook", Resource(path or last_path or "/", scope), webhook_id=webhook.id
             )
         except PermissionDenied as error:
@@ -99,11 +88,11 @@ class Deliverer:
 
         A grant that hid the repository ends with its deletion, but still hides the events.
         """
-        if not self._guard.may(identity, "read", resource):
+        if not self.guard.may(identity, "read", resource):
             return False
         if identity.role != "none" or self._path(resource.repository_id):
             return True
-        return former_role_on(self._directory, identity.account, resource) != "none"
+        return former_role_on(self.directory, identity.account, resource) != "none"
 
     async def send(
         self,
@@ -123,7 +112,7 @@ class Deliverer:
         event.path = self._path(repository_id) or event.path
 
         may_be_purged = due.change is not None and not self._path(repository_id)
-        if may_be_purged and await self._pages.purged({repository_id}):
+        if may_be_purged and await self.pages.purged({repository_id}):
             raise Purged("the repository was purged")
 
         owner = self.owner(webhook, event.path)
@@ -131,7 +120,7 @@ class Deliverer:
             return False
         self._hide_paths(event, owner, due.path_then)
 
-        view = await self._reads.find(event.path, consistency="local") if event.path else None
+        view = await self.reads.find(event.path, consistency="local") if event.path else None
         if view is not None and view.repository_id != repository_id:
             view = None  # another repository has that path now
         if not (event.path or event.old_path):
@@ -139,9 +128,9 @@ class Deliverer:
 
         if due.change is None:
             event.path = event.path or event.old_path
-            message = self._bodies.other(view, event)
+            message = self.bodies.other(view, event)
         else:
-            message = await self._bodies.push(view, event, due.change)
+            message = await self.bodies.push(view, event, due.change)
         if message is None:
             return False
 
@@ -152,7 +141,7 @@ class Deliverer:
         """Posts a ping event. Raises as `send`."""
         if self.owner(webhook) is None:
             raise NotFound("the webhook's repository was deleted")
-        message = self._bodies.ping(self.path_of(webhook) or "/", webhook.scope)
+        message = self.bodies.ping(self.path_of(webhook) or "/", webhook.scope)
         await self._post(webhook, delivery_id, message, _UNOBSERVED)
 
     def path_of(self, webhook: Webhook) -> str:
@@ -176,7 +165,7 @@ class Deliverer:
     def _may_receive_events(self, owner: Identity, resource: Resource) -> bool:
         """Returns whether the owner may read a repository and no rule bans its webhooks there."""
         try:
-            self._owners.require_no_ban(owner, "webhook", resource)
+            self.owners.require_no_ban(owner, "webhook", resource)
         except PermissionDenied:
             return False
         return self.may_read(owner, resource)
@@ -188,17 +177,17 @@ class Deliverer:
         message: Message,
         around: AbstractContextManager[None],
     ) -> None:
-        if reason := await self._outbound_policy.reason():
+        if reason := await self.outbound_policy.reason():
             raise Unavailable(f"nothing is sent, because {reason}")
-        stored, now_s = webhook.stored, self._clock.now_ms() // 1000
+        stored, now_s = webhook.stored, self.clock.now_ms() // 1000
         headers = signed_headers(message, delivery_id, stored.secret.encode(), now_s)
         try:
             with around:
-                await self._sender.post(stored.url, headers, message.body, _TIMEOUT_S)
+                await self.sender.post(stored.url, headers, message.body, _TIMEOUT_S)
         except Unavailable:
-            self._metrics.webhook_requests.labels("failed").inc()
+            self.metrics.webhook_requests.labels("failed").inc()
             raise
-        self._metrics.webhook_requests.labels("delivered").inc()
+        self.metrics.webhook_requests.labels("delivered").inc()
 
     def _path(self, repository_id: str) -> str:
-        return min(self._directory.rows(access.paths_of, repository_id), default="")
+        return min(self.directory.rows(access.paths_of, repository_id), default="")

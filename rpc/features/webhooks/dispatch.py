@@ -6,6 +6,7 @@ See rpc/features/webhooks/DESIGN.md.
 
 import asyncio
 import contextlib
+import dataclasses
 import heapq
 import itertools
 import logging
@@ -60,6 +61,7 @@ _NOT_OF_OWNERS = "token ", "key ", "binding ", "signing key "  # an owner is a u
 _MAY_STOP, _MAY_START = ("token remove", "key remove"), ("token add", "key add", "key renew")
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Dispatch:
     """Runs the delivery of all webhooks: routes events to their queues (`Routing`), and saves each
     queue's progress through the Raft log.
@@ -67,35 +69,25 @@ class Dispatch:
     Only the leader of the directory's Raft group does this.
     """
 
-    def __init__(
-        self,
-        access_changes: AccessChanges,
-        core: Core,
-        deliverer: Deliverer,
-        directory: Directory,
-        pages: Pages,
-        states: States,
-        outbound_policy: OutboundPolicy,
-        origins: Origins,
-        users_file: UsersFile,
-        metrics: EdgeMetrics,
-        node: NodeSection,
-    ) -> None:
-        self._access_changes = access_changes
-        self._core = core
-        self._deliverer = deliverer
-        self._directory = directory
-        self._pages = pages
-        self._states = states
-        self._outbound_policy = outbound_policy
-        self._origins = origins
-        self._metrics = metrics
-        self._node = node
-        self._users_file = users_file
+    access_changes: AccessChanges
+    core: Core
+    deliverer: Deliverer
+    directory: Directory
+    pages: Pages
+    states: States
+    outbound_policy: OutboundPolicy
+    origins: Origins
+    users_file: UsersFile
+    metrics: EdgeMetrics
+    node: NodeSection
+
+    def __post_init__(self) -> None:
         self._health_checked_at = -_HEALTH_S
         self._lease: LeaderLease | None = None  # while this node is the sender
         self.stuck: list[str] = []  # by the saved states, so every node names the same webhooks
-        metrics.webhooks_paused.set_function(lambda: bool(self._lease and not self._lease.is_held))
+        self.metrics.webhooks_paused.set_function(
+            lambda: bool(self._lease and not self._lease.is_held)
+        )
 
     def job(self) -> BackgroundJob:
         """Returns the background job that delivers webhooks. In a new term, or after a failure, it
@@ -108,10 +100,10 @@ class Dispatch:
                 return IDLE
 
             await self._check_health()
-            term = await term_led(self._core, GROUP_DIRECTORY)
+            term = await term_led(self.core, GROUP_DIRECTORY)
             if term is None or not await self._confirm(term):
                 return None
-            if not await self._outbound_policy.reason():
+            if not await self.outbound_policy.reason():
                 await self._deliver(job, term)
             return None
 
@@ -119,10 +111,10 @@ class Dispatch:
         return job
 
     async def _has_webhooks(self) -> bool:
-        return bool(await self._directory.many_rows(records.stored_keys, 1))
+        return bool(await self.directory.many_rows(records.stored_keys, 1))
 
     async def _check_health(self) -> None:
-        directory = self._directory
+        directory = self.directory
         if time.monotonic() - self._health_checked_at >= _HEALTH_S:
             stuck = await directory.many_rows(records.stuck, directory.now_ms())
             if more := stuck[_STUCK_NAMED:]:
@@ -134,12 +126,12 @@ class Dispatch:
 
         Raises Unavailable on a partitioned leader.
         """
-        confirming = asyncio.create_task(self._states.confirm(), name="confirm")
+        confirming = asyncio.create_task(self.states.confirm(), name="confirm")
         try:
             while True:
                 is_done, _ = await asyncio.wait([confirming], timeout=_LEAD_S)
                 # Asked afterwards, because a follower gets confirmations too.
-                if await term_led(self._core, GROUP_DIRECTORY) != term:
+                if await term_led(self.core, GROUP_DIRECTORY) != term:
                     return False
                 if is_done:
                     confirming.result()
@@ -154,16 +146,16 @@ class Dispatch:
         Faults of the cluster only pause it, because the outboxes alone know which deliveries have
         finished since the oldest pending one.
         """
-        stream = await self._pages.stream()
+        stream = await self.pages.stream()
         lease = self._lease = LeaderLease()
         try:
             async with asyncio.TaskGroup() as tasks:
                 routing = Routing(
-                    self._deliverer,
-                    self._directory,
-                    self._pages,
-                    DeliverySlots(self._metrics),
-                    self._states,
+                    self.deliverer,
+                    self.directory,
+                    self.pages,
+                    DeliverySlots(self.metrics),
+                    self.states,
                     lease,
                     stream,
                     tasks,
@@ -181,7 +173,7 @@ class Dispatch:
             with job.suppress_cluster_faults():
                 if not await self._confirm(term):
                     return
-                if reason := await self._outbound_policy.reason():
+                if reason := await self.outbound_policy.reason():
                     raise Unavailable(f"no webhook is sent, because {reason}")
                 lease.renew()
 
@@ -194,13 +186,13 @@ class Dispatch:
 
     async def _keep_saving(self, job: BackgroundJob, lease: LeaderLease, routing: Routing) -> None:
         idle_saved = time.monotonic()
-        rechecks = Rechecks[Outbox](self._directory, self._users_file, *_NOT_OF_OWNERS)
-        purge_index = await self._states.in_group(GROUP_STORAGE, last_purge_index)
+        rechecks = Rechecks[Outbox](self.directory, self.users_file, *_NOT_OF_OWNERS)
+        purge_index = await self.states.in_group(GROUP_STORAGE, last_purge_index)
         while True:
             await asyncio.sleep(_SAVE_S)
             await lease.wait()
             with job.suppress_cluster_faults():
-                purges = await self._states.in_group(
+                purges = await self.states.in_group(
                     GROUP_STORAGE, partial(purged_after, log_index=purge_index)
                 )
                 routing.active |= rechecks.pop_due() | rechecks.held.with_any(purges)
@@ -239,7 +231,7 @@ class Dispatch:
             for start in range(0, len(boxes), _NOTED_AT_ONCE):
                 batch = boxes[start : start + _NOTED_AT_ONCE]
                 named = {key for box in batch for key in (box.webhook.scope, *box.repository_ids)}
-                purged = await self._pages.purged(named)
+                purged = await self.pages.purged(named)
                 for box in batch:
                     if not await self._review(routing, rechecks, box, purged):
                         continue
@@ -278,13 +270,13 @@ class Dispatch:
     def _check_owner(self, box: Outbox, rechecks: Rechecks[Outbox]) -> None:
         webhook = box.webhook
         try:
-            owner, box.stopped = self._deliverer.owner(webhook), ""
+            owner, box.stopped = self.deliverer.owner(webhook), ""
         except PermissionDenied as error:
             owner, box.stopped = None, error.message
-        scopes = Resource(self._deliverer.path_of(webhook) or "/", webhook.scope).scopes
+        scopes = Resource(self.deliverer.path_of(webhook) or "/", webhook.scope).scopes
         keys = (*scopes, *box.repository_ids)  # a purge of those changes its state
         user = owner_name(webhook.stored.owner)
-        if has_outlived_token(webhook.stored.owner, self._directory.now_ms()):
+        if has_outlived_token(webhook.stored.owner, self.directory.now_ms()):
             keys += tuple(action_key(one, user) for one in (_MAY_STOP if owner else _MAY_START))
         rechecks.hold(box, user, keys, owner.expires_ms if owner else 0)
 
@@ -298,7 +290,7 @@ class Dispatch:
             await self._propose(ChangeAccess(set_policy=removal))
 
     async def _propose(self, change: ChangeAccess) -> None:
-        await self._access_changes.propose(change, self._origins.new(f"node:{self._node.name}"))
+        await self.access_changes.propose(change, self.origins.new(f"node:{self.node.name}"))
 
 
 async def _keep_routing(job: BackgroundJob, lease: LeaderLease, routing: Routing) -> None:

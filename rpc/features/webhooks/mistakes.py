@@ -1,6 +1,7 @@
 """Warns of likely mistakes in a new webhook, which would make it miss events or
 send useless ones."""
 
+import dataclasses
 import time
 from collections.abc import Iterator, Sequence
 
@@ -16,24 +17,22 @@ from quorepo.rpc.edge.request.rights import Resource
 _COUNTING_S = 1.0  # then no further pattern is counted
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class WebhookWarnings:
     """Warns of likely mistakes in a new webhook, such as a pattern that matches no ref.
 
     Lives in the edge's event loop.
     """
 
-    def __init__(self, states: States, advertise: AdvertiseSection, git: GitSection) -> None:
-        self._states = states
-        self._advertise = advertise
-        self._git = git
+    states: States
+    advertise: AdvertiseSection
+    git: GitSection
 
     async def of(
         self, resource: Resource, stored: StoredWebhook, others: list[Webhook]
     ) -> list[str]:
         """Returns warnings about a webhook. `others` are the resource's other webhooks."""
-        found = await self._states.in_thread(
-            lambda: list(self._idle(resource, stored.ref_patterns))
-        )
+        found = await self.states.in_thread(lambda: list(self._idle(resource, stored.ref_patterns)))
         if stored.ref_patterns and "push" not in stored.events:
             found.append("ref patterns limit only the event push, which this webhook does not send")
         found += [
@@ -41,7 +40,7 @@ class WebhookWarnings:
             for other in others
             if other.stored.url == stored.url
         ]
-        if not self._advertise.public_url:
+        if not self.advertise.public_url:
             found.append(
                 "advertise.public_url is not set, so the URLs in a body name the node that sends it"
             )
@@ -54,14 +53,14 @@ class WebhookWarnings:
             if pattern == "HEAD":
                 yield "no push changes 'HEAD'; name the branch"
             elif all(
-                is_hidden(start + rest, self._git.hidden_prefixes) for start in prefixes_of(pattern)
+                is_hidden(start + rest, self.git.hidden_prefixes) for start in prefixes_of(pattern)
             ):
                 yield f"{pattern!r} matches only hidden refs, which are never sent"
             elif advice := advice_on(pattern):
                 yield f"{pattern!r} may match fewer refs than you mean; {advice}"
             elif pattern != "*" and time.monotonic() < ends:
                 count, is_cut = count_matches(
-                    self._states, resource, pattern, self._git.hidden_prefixes
+                    self.states, resource, pattern, self.git.hidden_prefixes
                 )
                 if not count and not is_cut:
                     yield f"{pattern!r} matches no ref on {resource.path!r} yet"

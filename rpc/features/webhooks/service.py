@@ -1,5 +1,6 @@
 """WebhookService of quorepo.v1: adds, removes and lists webhooks, and shows their deliveries."""
 
+import dataclasses
 import hashlib
 from urllib.parse import urlsplit
 
@@ -35,32 +36,22 @@ _PER_PATH_MAX = 50
 _EVENTS = ("push", "repository")
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     """Manages webhooks and their deliveries. See protos/quorepo/v1/webhook.proto."""
 
-    def __init__(
-        self,
-        access_calls: AccessCalls,
-        deliverer: Deliverer,
-        directory: Directory,
-        guard: Guard,
-        mistakes: WebhookWarnings,
-        owners: Owners,
-        pages: Pages,
-        callbacks_config: CallbacksSection,
-    ) -> None:
-        self._access_calls = access_calls
-        self._deliverer = deliverer
-        self._directory = directory
-        self._guard = guard
-        self._mistakes = mistakes
-        self._owners = owners
-        self._pages = pages
-        self._callbacks_config = callbacks_config
+    access_calls: AccessCalls
+    deliverer: Deliverer
+    directory: Directory
+    guard: Guard
+    mistakes: WebhookWarnings
+    owners: Owners
+    pages: Pages
+    callbacks_config: CallbacksSection
 
     async def AddWebhook(self, request: pb.AddWebhookRequest, context: Context) -> pb.Webhook:
         """Stores a webhook without calling it. Its address is checked at each use."""
-        resource = await self._guard.administered(caller(), request.path, with_storage=True)
+        resource = await self.guard.administered(caller(), request.path, with_storage=True)
         request.request_id = str(parse_request_id(request.request_id))
 
         if request.replaces:
@@ -76,7 +67,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         else:
             scope = resource.scopes[0]
             name = self._new_id(resource, request.request_id)
-            events = await self._pages.stream()
+            events = await self.pages.stream()
             start = events.cursor.packed()  # a new webhook gets only later events
             kept = StoredWebhook()
 
@@ -85,41 +76,41 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
             secret=request.secret or kept.secret,
             events=sorted(set(request.events)) or kept.events or ["push"],
             ref_patterns=checked_patterns(request.ref_patterns) or kept.ref_patterns,
-            owner=self._owners.record(caller(), "webhook", resource),
+            owner=self.owners.record(caller(), "webhook", resource),
             start=start,
             spans=kept.spans,
         )
-        _check(stored, self._callbacks_config)
+        _check(stored, self.callbacks_config)
 
         webhook = records.Webhook(scope, name, stored)
-        shown = _shown(self._deliverer.path_of(webhook), webhook)
+        shown = _shown(self.deliverer.path_of(webhook), webhook)
         record = stored.SerializeToString()
 
         keys = [(resource.scopes[0], other) for other in self._ids(resource) if other != name]
-        others = [row[0] for row in await self._directory.many_rows(records.saved, keys)]
-        shown.warnings.extend(await self._mistakes.of(resource, stored, others))
+        others = [row[0] for row in await self.directory.many_rows(records.saved, keys)]
+        shown.warnings.extend(await self.mistakes.of(resource, stored, others))
 
         policy = SetPolicy(kind=WEBHOOK, scope=scope, name=name, record=record, summary=shown.url)
         if request.unique:
             policy.unique_url = _bare(stored.url)
-        await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy))
+        await self.access_calls.commit(request, context, ChangeAccess(set_policy=policy))
         return shown
 
     async def RemoveWebhook(
         self, request: pb.RemoveWebhookRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Removes a webhook. Apply checks that it exists, so that a retry gets the first answer."""
-        resource = await self._guard.administered(caller(), request.path)
+        resource = await self.guard.administered(caller(), request.path)
         scope, name = await self._key(resource, request.webhook)
         change = ChangeAccess(set_policy=SetPolicy(kind=WEBHOOK, scope=scope, name=name))
-        return (await self._access_calls.commit(request, context, change))[0]
+        return (await self.access_calls.commit(request, context, change))[0]
 
     async def ListWebhooks(
         self, request: pb.ListWebhooksRequest, context: Context
     ) -> pb.ListWebhooksResponse:
         """Returns a page of webhooks, sorted by path and id."""
-        directory = self._directory
-        resource = await self._guard.administered(caller(), request.path or "/")
+        directory = self.directory
+        resource = await self.guard.administered(caller(), request.path or "/")
         key = PageKey("webhooks", resource.path)
         path, _, name = key.key(request.page_token).decode(errors="replace").partition("\0")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
@@ -142,7 +133,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         """Lists a webhook's oldest failing and latest finished deliveries, as they were last
         saved.
         """
-        resource = await self._guard.administered(caller(), request.path)
+        resource = await self.guard.administered(caller(), request.path)
         _, _, state = await self._found(resource, request.webhook)
         lost = [state.lost] if state.lost.id else []
         listed = [entry.delivery for entry in self._readable(state)]
@@ -150,17 +141,17 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
 
     async def SendDelivery(self, request: pb.SendDeliveryRequest, context: Context) -> pb.Delivery:
         """Sends a ping or resends a delivery. A receiver's failure is returned, not raised."""
-        resource = await self._guard.administered(caller(), request.path, with_storage=True)
+        resource = await self.guard.administered(caller(), request.path, with_storage=True)
         webhook, _, state = await self._found(resource, request.webhook)
         due = await self._due(webhook, state, request.delivery) if request.delivery else None
         ping = pb.Delivery(id=str(parse_request_id(request.request_id)), event="ping")
-        ping.time.FromMilliseconds(self._directory.now_ms())
+        ping.time.FromMilliseconds(self.directory.now_ms())
         delivery = delivery_of(due) if due else ping
         delivery.state, delivery.attempts = "delivered", 1
         try:
             if due is None:
-                await self._deliverer.ping(webhook, ping.id)
-            elif not await self._deliverer.send(webhook, due):
+                await self.deliverer.ping(webhook, ping.id)
+            elif not await self.deliverer.send(webhook, due):
                 raise NotFound("the webhook's owner may not read that repository any more")
         except Unavailable as error:
             delivery.state, delivery.error = "failing", error.message
@@ -172,7 +163,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         """Marks a webhook's failing delivery as skipped, so that later events are sent. The
         delivering node notices that within a second.
         """
-        resource = await self._guard.administered(caller(), request.path)
+        resource = await self.guard.administered(caller(), request.path)
         webhook, _, state = await self._found(resource, request.webhook)
         # A duplicate delivery can be listed as both failing and finished. It counts as failing.
         listed = [state.lost, *(entry.delivery for entry in self._readable(state))]
@@ -187,10 +178,10 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         name = f"{webhook.id}/{request.delivery}"
         policy = SetPolicy(kind=WEBHOOK_SKIP, scope=webhook.scope, name=name, record=b"\1")
         change = ChangeAccess(set_policy=policy)
-        return (await self._access_calls.commit(request, context, change))[0]
+        return (await self.access_calls.commit(request, context, change))[0]
 
     def _ids(self, resource: Resource) -> list[str]:
-        rows = self._directory.rows(access.policies_on, WEBHOOK, resource.scopes[:1])
+        rows = self.directory.rows(access.policies_on, WEBHOOK, resource.scopes[:1])
         return [row.name for row in rows]
 
     def _new_id(self, resource: Resource, request_id: str) -> str:
@@ -209,7 +200,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         """
         scope, name = resource.scopes[0], name[:64]
         if name and scope == "/":
-            scope = min(await self._directory.many_rows(records.scopes_of, name), default=scope)
+            scope = min(await self.directory.many_rows(records.scopes_of, name), default=scope)
         return scope, name or self._only(resource)
 
     def _only(self, resource: Resource) -> str:
@@ -224,7 +215,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def _found(
         self, resource: Resource, name: str
     ) -> tuple[records.Webhook, bytes, WebhookState]:
-        for found in await self._directory.many_rows(
+        for found in await self.directory.many_rows(
             records.saved, [await self._key(resource, name)]
         ):
             return found
@@ -237,7 +228,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         return [
             entry
             for entry in (*state.failing, *state.finished)
-            if self._deliverer.may_read(
+            if self.deliverer.may_read(
                 caller(), Resource(entry.delivery.repository or "/", entry.repository_id)
             )
         ]
@@ -248,12 +239,12 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         entry = next((each for each in self._readable(state) if each.delivery.id == wanted), None)
         if entry is None:
             raise _unlisted()
-        stream, has_more = await self._pages.stream(), True
-        cursor, _ = await self._pages.continued(stream, parsed(entry.cursor))
+        stream, has_more = await self.pages.stream(), True
+        cursor, _ = await self.pages.continued(stream, parsed(entry.cursor))
         while has_more:
-            items, cursor, has_more = await self._pages.after(stream, cursor)
+            items, cursor, has_more = await self.pages.after(stream, cursor)
             for item in items:
-                for due in self._pages.due(webhook, item):
+                for due in self.pages.due(webhook, item):
                     if due.id == wanted:
                         return due
                 if item.event.time.seconds > entry.delivery.time.seconds + 60:

@@ -5,6 +5,7 @@ fulfilled it, so a new leader gets the request too.
 """
 
 import asyncio
+import dataclasses
 import math
 import secrets
 import time
@@ -27,32 +28,32 @@ _POLL_S_MIN, _POLL_S_MAX = 0.02, 0.5
 _SAME_URL = "set the same backup.url on every node, and restart them one at a time"
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class BackupService(backup_pb2_grpc.BackupServiceServicer):
     """Reports the backup's status and triggers backups. See protos/quorepo/v1/backup.proto."""
 
-    def __init__(self, core: Core, guard: Guard, backup: BackupSection, config: NodeConfig) -> None:
-        self._core = core
-        self._guard = guard
-        self._backup = backup
-        self._config = config
+    core: Core
+    guard: Guard
+    backup: BackupSection
+    config: NodeConfig
 
     async def GetBackupStatus(
         self, request: backup_pb2.GetBackupStatusRequest, context: Context
     ) -> backup_pb2.GetBackupStatusResponse:
         """Returns the backup's status, with more detail for an admin."""
-        guard = self._guard
+        guard = self.guard
         await guard.authorize("read")
         if guard.may(caller(), "admin"):
             return backup_pb2.GetBackupStatusResponse(status=await self._status_after_scan(context))
-        status = await self._core.status(time_left_s(context, CORE_TIMEOUT_S))
-        return backup_pb2.GetBackupStatusResponse(status=backup_status(status, self._backup))
+        status = await self.core.status(time_left_s(context, CORE_TIMEOUT_S))
+        return backup_pb2.GetBackupStatusResponse(status=backup_status(status, self.backup))
 
     async def BackupNow(
         self, request: backup_pb2.BackupNowRequest, context: Context
     ) -> backup_pb2.BackupNowResponse:
         """Requests a backup, and waits until it is complete."""
-        await self._guard.authorize("admin")
-        config = self._config
+        await self.guard.authorize("admin")
+        config = self.config
         if not config.backup.url:
             raise Rejected(f"{config.node.name} has no backup.url", next_step=_SAME_URL)
         backup_request = archiver_pb2.BackupWish(
@@ -77,7 +78,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         if known is None or wait_s >= _SCAN_WAIT_S:
             backup_request = archiver_pb2.BackupWish(id=secrets.token_bytes(8))
             known = await self._poll(backup_request, _is_scanned, wait_s)
-        return backup_status(known, self._backup, for_admin=True)
+        return backup_status(known, self.backup, for_admin=True)
 
     async def _poll(
         self,
@@ -88,7 +89,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         ends, pause_s = time.monotonic() + timeout_s, _POLL_S_MIN
         while True:
             asked = time.monotonic()
-            status = await self._core.status(CORE_TIMEOUT_S, backup_request=backup_request)
+            status = await self.core.status(CORE_TIMEOUT_S, backup_request=backup_request)
             now = time.monotonic()
             if is_done(status, backup_request.id) or now + pause_s + 2 * (now - asked) >= ends:
                 return status

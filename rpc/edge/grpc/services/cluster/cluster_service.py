@@ -1,6 +1,7 @@
 """ClusterService of quorepo.v1: the status of the cluster, and changes of its members."""
 
 import contextlib
+import dataclasses
 import itertools
 import shlex
 import time
@@ -47,69 +48,57 @@ _Change = (
 )
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     """Serves the cluster's status and membership calls. See protos/quorepo/v1/cluster.proto."""
 
-    def __init__(
-        self,
-        cluster_status: ClusterStatus,
-        core: Core,
-        directory: Directory,
-        guard: Guard,
-        history_cuts: HistoryCuts,
-        members: Members,
-        own_status: OwnStatus,
-        tasks: Tasks,
-        time_rewind: TimeRewind,
-        origins: Origins,
-    ) -> None:
-        self._cluster_status = cluster_status
-        self._core = core
-        self._directory = directory
-        self._guard = guard
-        self._history_cuts = history_cuts
-        self._members = members
-        self._own_status = own_status
-        self._tasks = tasks
-        self._time_rewind = time_rewind
-        self._origins = origins
+    cluster_status: ClusterStatus
+    core: Core
+    directory: Directory
+    guard: Guard
+    history_cuts: HistoryCuts
+    members: Members
+    own_status: OwnStatus
+    tasks: Tasks
+    time_rewind: TimeRewind
+    origins: Origins
 
     async def GetStatus(
         self, request: cluster_pb2.GetStatusRequest, context: Context
     ) -> cluster_pb2.GetStatusResponse:
         """Returns the cluster as this node sees it. Works without a leader, and without a core."""
-        await self._guard.authorize("read")
+        await self.guard.authorize("read")
         return await self._status(context, this_node_only=request.this_node_only)
 
     async def _status(
         self, context: Context, *, this_node_only: bool
     ) -> cluster_pb2.GetStatusResponse:
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
-        status = await self._cluster_status.take(timeout_s, this_node_only=this_node_only)
-        guard, identity = self._guard, caller()
+        status = await self.cluster_status.take(timeout_s, this_node_only=this_node_only)
+        guard, identity = self.guard, caller()
         with contextlib.suppress(DamagedState):  # the status reports it
             for node in status.nodes:
                 if node.name == status.answered_by:
-                    node.serving.upkeep[:] = self._own_status.maintenance_runs(
+                    node.serving.upkeep[:] = self.own_status.maintenance_runs(
                         lambda path: (
                             identity.reads_all
-                            or guard.may(identity, "read", self._directory.resource(path))
+                            or guard.may(identity, "read", self.directory.resource(path))
                         )
                     )
                 if node.stuck_webhooks and guard.may(identity, "admin"):
-                    node.stuck_webhooks[:] = self._cluster_status.stuck_webhooks()
-        troubled = map(self._directory.resource, self._cluster_status.troubled_mirror_paths())
+                    node.stuck_webhooks[:] = self.cluster_status.stuck_webhooks()
+        troubled = map(self.directory.resource, self.cluster_status.troubled_mirror_paths())
         own = (resource.path for resource in troubled if guard.administers(identity, resource))
         with contextlib.suppress(Unavailable):  # the status must come without a directory too
             status.troubled_mirror_paths.extend(itertools.islice(own, _MIRRORS_NAMED_MAX))
             if status.stalled_moves:
-                moves = await self._cluster_status.stalled_moves()
+                moves = await self.cluster_status.stalled_moves()
                 status.stalled_moves[:] = [self._arguments(m.source, m.target) for m in moves]
         return status
 
     def _arguments(self, *folders: str) -> str:
         """Quotes folders for a command; empty unless the caller administers them all."""
-        if not all(self._guard.administers(caller(), Resource(path)) for path in folders):
+        if not all(self.guard.administers(caller(), Resource(path)) for path in folders):
             return ""
         return "-- " * any(path.startswith("-") for path in folders) + shlex.join(folders)
 
@@ -118,9 +107,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.CreateJoinTokenResponse:
         """Creates a join token. Only this answer holds the token itself."""
         identity = caller()
-        await self._guard.authorize("admin")
-        self._origins.new(identity.user)  # a new request in the lines about it
-        made = await self._core.create_join_token(
+        await self.guard.authorize("admin")
+        self.origins.new(identity.user)  # a new request in the lines about it
+        made = await self.core.create_join_token(
             request.node,
             float(request.lifetime_s),
             identity.user,
@@ -142,8 +131,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.ListJoinTokensRequest, context: Context
     ) -> cluster_pb2.ListJoinTokensResponse:
         """Lists the tokens with which new nodes may join."""
-        await self._guard.authorize("admin")
-        rows = await self._members.join_tokens()
+        await self.guard.authorize("admin")
+        rows = await self.members.join_tokens()
         now_ms = time.time_ns() // 1_000_000
         return cluster_pb2.ListJoinTokensResponse(
             tokens=[join_token_message(row, now_ms) for row in rows]
@@ -153,8 +142,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.RevokeJoinTokenRequest, context: Context
     ) -> cluster_pb2.RevokeJoinTokenResponse:
         """Revokes an unused join token."""
-        await self._guard.authorize("admin")
-        row = await self._members.revoke(
+        await self.guard.authorize("admin")
+        row = await self.members.revoke(
             request.id, MemberRequest(caller().user, request.request_id)
         )
         message = join_token_message(row, time.time_ns() // 1_000_000)
@@ -166,11 +155,11 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.ListNodesRequest, context: Context
     ) -> cluster_pb2.ListNodesResponse:
         """Lists the nodes, with any running membership change."""
-        await self._guard.authorize("read")
+        await self.guard.authorize("read")
         status = await self._status(context, this_node_only=False)
         response = cluster_pb2.ListNodesResponse(nodes=status.nodes, level=status.level)
         with contextlib.suppress(Unavailable):  # no state yet
-            running = (await self._members.desired_members()).running
+            running = (await self.members.desired_members()).running
             if running is not None:
                 groups = await self._core_status(context)
                 response.running.CopyFrom(change_message(running, groups))
@@ -180,7 +169,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.GetNodeRequest, context: Context
     ) -> cluster_pb2.GetNodeResponse:
         """Returns one node's status and its replicas."""
-        await self._guard.authorize("read")
+        await self.guard.authorize("read")
         status = await self._status(context, this_node_only=False)
         node = next((node for node in status.nodes if node.name == request.node), None)
         if node is None:
@@ -201,7 +190,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         """Begins to add a node to the cluster."""
         asked = await self._asked(request)
         return await self._answer(
-            await self._members.add(request.node, request.peer_address, request.keep_learner, asked)
+            await self.members.add(request.node, request.peer_address, request.keep_learner, asked)
         )
 
     async def PromoteNode(
@@ -209,21 +198,21 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.MembershipResponse:
         """Promotes a learner to a voter."""
         asked = await self._asked(request)
-        return await self._answer(await self._members.set_vote(request.node, asked, votes=True))
+        return await self._answer(await self.members.set_vote(request.node, asked, votes=True))
 
     async def DemoteNode(
         self, request: cluster_pb2.DemoteNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
         """Demotes a voter to a learner."""
         asked = await self._asked(request)
-        return await self._answer(await self._members.set_vote(request.node, asked, votes=False))
+        return await self._answer(await self.members.set_vote(request.node, asked, votes=False))
 
     async def RemoveNode(
         self, request: cluster_pb2.RemoveNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
         """Begins to remove a node from the cluster."""
         asked = await self._asked(request)
-        return await self._answer(await self._members.remove(request.node, asked))
+        return await self._answer(await self.members.remove(request.node, asked))
 
     async def ReplaceNode(
         self, request: cluster_pb2.ReplaceNodeRequest, context: Context
@@ -231,24 +220,24 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         """Begins to replace a member that comes back with an empty disk."""
         asked = await self._asked(request)
         return await self._answer(
-            await self._members.replace(request.node, request.peer_address, asked)
+            await self.members.replace(request.node, request.peer_address, asked)
         )
 
     async def GetMembershipChange(
         self, request: cluster_pb2.GetMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
         """Returns a membership change, with its progress if it is running."""
-        await self._guard.authorize("read")
-        row = await self._members.change(_change_id(request.change_id))
+        await self.guard.authorize("read")
+        row = await self.members.change(_change_id(request.change_id))
         return change_message(row, None if row.ended else await self._core_status(context))
 
     async def ListMembershipChanges(
         self, request: cluster_pb2.ListMembershipChangesRequest, context: Context
     ) -> cluster_pb2.ListMembershipChangesResponse:
         """Lists the newest membership changes and Raft configurations."""
-        await self._guard.authorize("read")
+        await self.guard.authorize("read")
         limit = min(request.limit or _HISTORY_DEFAULT, HISTORY_ROWS_MAX)
-        rows, found = await self._members.history(limit)
+        rows, found = await self.members.history(limit)
         return cluster_pb2.ListMembershipChangesResponse(
             changes=[change_message(row) for row in rows],
             configurations=configuration_messages(found)[:limit],
@@ -258,9 +247,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.CancelMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
         """Cancels a running membership change."""
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         asked = MemberRequest(caller().user, request.request_id)
-        row = await self._members.cancel(_change_id(request.change_id), asked)
+        row = await self.members.cancel(_change_id(request.change_id), asked)
         return change_message(row, await self._core_status(context))
 
     async def DrainNode(
@@ -282,9 +271,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         *,
         draining: bool,
     ) -> cluster_pb2.DrainNodeResponse:
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         asked = MemberRequest(caller().user, request.request_id, request.dry_run)
-        plan = await self._members.drain(request.node, draining, asked)
+        plan = await self.members.drain(request.node, draining, asked)
         status = await self._status(context, this_node_only=False)
         node = next((node for node in status.nodes if node.name == request.node), None)
         return cluster_pb2.DrainNodeResponse(plan=plan, node=node)
@@ -293,19 +282,19 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.TransferLeaderRequest, context: Context
     ) -> cluster_pb2.TransferLeaderResponse:
         """Transfers the Raft leadership of one group, or of all."""
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         groups = [request.group] if request.HasField("group") else []
         asked = MemberRequest(caller().user, dry_run=request.dry_run)
-        plan, transfers = await self._members.transfer(groups, request.to_node, asked)
+        plan, transfers = await self.members.transfer(groups, request.to_node, asked)
         return cluster_pb2.TransferLeaderResponse(plan=plan, transfers=transfers)
 
     async def Verify(
         self, request: cluster_pb2.VerifyRequest, context: Context
     ) -> cluster_pb2.VerifyResponse:
         """Starts the verification of every node's packs, or reports its progress."""
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
-        return verification_message(await self._core.verify(request.start, timeout_s))
+        return verification_message(await self.core.verify(request.start, timeout_s))
 
     async def CutHistory(
         self, request: cluster_pb2.CutHistoryRequest, context: Context
@@ -313,12 +302,12 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         """Deletes the records of changes to refs, paths and access before a given time; continues
         when the client disconnects.
         """
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         wanted_ms = request.before.seconds * 1000 + request.before.nanos // 1_000_000
         if not 0 < wanted_ms < 2**63:
             raise InvalidArgument("CutHistory needs `before`, a time after 1970")
-        work = self._history_cuts.cut(self._origins.new(caller().user), wanted_ms)
-        rows, before_ms = await self._tasks.finish(work, "cut history")
+        work = self.history_cuts.cut(self.origins.new(caller().user), wanted_ms)
+        rows, before_ms = await self.tasks.finish(work, "cut history")
         return cluster_pb2.CutHistoryResponse(
             rows=rows, before=timestamp(before_ms) if before_ms else None
         )
@@ -327,22 +316,22 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.RewindTimeRequest, context: Context
     ) -> cluster_pb2.RewindTimeResponse:
         """Sets log time back; continues when the client disconnects."""
-        await self._guard.authorize("admin")
-        work = self._time_rewind.run(request, self._origins.new(caller().user))
-        return await self._tasks.finish(work, "rewind time")
+        await self.guard.authorize("admin")
+        work = self.time_rewind.run(request, self.origins.new(caller().user))
+        return await self.tasks.finish(work, "rewind time")
 
     async def FinishUpgrade(
         self, request: cluster_pb2.FinishUpgradeRequest, context: Context
     ) -> cluster_pb2.FinishUpgradeResponse:
         """Raises the cluster's feature level after all nodes were upgraded."""
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         status = await self._status(context, this_node_only=False)
         asked = MemberRequest(caller().user, dry_run=request.dry_run)
-        former, level = await self._members.finish_upgrade(status.nodes, asked)
+        former, level = await self.members.finish_upgrade(status.nodes, asked)
         return cluster_pb2.FinishUpgradeResponse(level=level, former_level=former)
 
     async def _asked(self, request: _Change) -> MemberRequest:
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         return MemberRequest(
             caller().user,
             request.request_id,
@@ -359,7 +348,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         return cluster_pb2.MembershipResponse(plan=plan, change=change)
 
     async def _core_status(self, context: Context) -> core_pb2.CoreStatus:
-        return await self._own_status.core_status(time_left_s(context, CORE_TIMEOUT_S))
+        return await self.own_status.core_status(time_left_s(context, CORE_TIMEOUT_S))
 
 
 def _change_id(text: str) -> bytes:

@@ -3,6 +3,8 @@ node that is asked passes a call on to the nodes that it concerns, which answer 
 alone.
 """
 
+import dataclasses
+
 import grpc
 
 from quorepo.rpc.config.sections import NodeSection
@@ -35,25 +37,18 @@ _REFUSALS = (
 )
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
     """Lists and cancels running requests, and profiles nodes.
 
     See protos/quorepo/v1/observation.proto.
     """
 
-    def __init__(
-        self,
-        activity: Activity,
-        guard: Guard,
-        peers: PeerChannels,
-        profiler: Profiler,
-        node: NodeSection,
-    ) -> None:
-        self._activity = activity
-        self._guard = guard
-        self._peers = peers
-        self._profiler = profiler
-        self._node = node
+    activity: Activity
+    guard: Guard
+    peers: PeerChannels
+    profiler: Profiler
+    node: NodeSection
 
     async def GetActivity(
         self, request: pb.GetActivityRequest, context: Context
@@ -61,29 +56,29 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
         """Returns the running requests and the busiest repositories and users of all nodes, and for
         a node that does not answer, the reason.
         """
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         if was_forwarded(context):
-            return await self._activity.of_node()
-        return await self._activity.of_cluster(authorization_of(context))
+            return await self.activity.of_node()
+        return await self.activity.of_cluster(authorization_of(context))
 
     async def CancelRequest(
         self, request: pb.CancelRequestRequest, context: Context
     ) -> pb.CancelRequestResponse:
         """Cancels a running request on any node, without waiting until its client is told."""
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         name = node_of(request.id)
-        if name != self._node.name and not was_forwarded(context):
-            for node in await self._activity.other_nodes():
+        if name != self.node.name and not was_forwarded(context):
+            for node in await self.activity.other_nodes():
                 if node.name == name:
                     return await self._cancel_at(name, node.grpc_address, request, context)
             raise NotFound(f"there is no node {name!r}", next_step="quorepo node list")
-        return await self._activity.cancel(request.id, caller().user)
+        return await self.activity.cancel(request.id, caller().user)
 
     async def Profile(self, request: pb.ProfileRequest, context: Context) -> pb.ProfileResponse:
         """Runs a profiler on a node, and returns the profile. Never fails as UNAVAILABLE: another
         endpoint would fare no better.
         """
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         with Phase("idle"):  # a profile is long, and not slow
             return await self._profile(request, context)
 
@@ -93,14 +88,14 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
             raise InvalidArgument(
                 f"a profile takes {_PROFILE_S_MIN:g} to {_PROFILE_S_MAX:g} s, not {duration_s:g}"
             )
-        if name == self._node.name:
-            return await self._profiler.take(duration_s)
-        others = [] if was_forwarded(context) else await self._activity.other_nodes()
+        if name == self.node.name:
+            return await self.profiler.take(duration_s)
+        others = [] if was_forwarded(context) else await self.activity.other_nodes()
         address = next((node.grpc_address for node in others if node.name == name), None)
         if address is None:
             raise NotFound(f"there is no node {name[:100]!r}", next_step="quorepo node list")
         try:
-            return await self._peers.ask(
+            return await self.peers.ask(
                 address, _PROFILE, request, pb.ProfileResponse, authorization_of(context),
                 duration_s + _PROFILE_ANSWER_S,
             )  # fmt: skip
@@ -111,7 +106,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
         self, node: str, address: str, request: pb.CancelRequestRequest, context: Context
     ) -> pb.CancelRequestResponse:
         try:
-            return await self._peers.ask(
+            return await self.peers.ask(
                 address, _CANCEL, request, pb.CancelRequestResponse, authorization_of(context),
                 _CANCEL_TIMEOUT_S,
             )  # fmt: skip

@@ -2,6 +2,7 @@
 names in its field `foreign`.
 """
 
+import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -52,13 +53,13 @@ def page_start(view: RepositoryView) -> dict[str, Any]:
     return {"offset": 0} | ({"foreign": view.foreign.oid.hex()} if view.foreign else {})
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ForeignRevisions:
     """Makes a revision of another repository readable in a call, with the caller's rights."""
 
-    def __init__(self, commits: VisibleCommits, guard: Guard, views: Views) -> None:
-        self._commits = commits
-        self._guard = guard
-        self._views = views
+    commits: VisibleCommits
+    guard: Guard
+    views: Views
 
     async def join(
         self,
@@ -91,11 +92,11 @@ class ForeignRevisions:
                 next_step="clone that moment, and push from the clone",
             )
 
-        await self._guard.authorize("read", foreign.repository)
+        await self.guard.authorize("read", foreign.repository)
         consistency = getattr(request, "consistency", common_pb2.Consistency())
         if consistency.HasField("at_least"):  # that is a revision of the target
             consistency = common_pb2.Consistency()
-        source = await self._views.open(context, foreign.repository, consistency)
+        source = await self.views.open(context, foreign.repository, consistency)
         view = view.in_format(source.object_format)
         source = source.in_format(view.object_format)
         if source.object_format is not view.object_format:
@@ -107,7 +108,7 @@ class ForeignRevisions:
         try:
             # Later pages use the id that the first page resolved, because branches move.
             name = foreign.revision if token is None else str(token["foreign"]).encode()
-            revision = await self._commits.fetchable(source, name)
+            revision = await self.commits.fetchable(source, name)
             return JoinedView(view, source, revision)
         except NotFound as error:
             message = f"in the source {source.path!r}: {error.message}"

@@ -5,6 +5,7 @@ least as new as the page before, which its token names: a leader is asked only w
 behind that.
 """
 
+import dataclasses
 import re
 from collections.abc import Mapping
 from sqlite3 import Connection
@@ -36,13 +37,13 @@ class RevisionNotReached(Rejected):
     reason = "REVISION_NOT_REACHED"
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Views:
     """Opens read views of repositories for API calls, at the consistency that each asks for."""
 
-    def __init__(self, reads: Reads, stale_reads: StaleReads, visible_refs: VisibleRefs) -> None:
-        self._reads = reads
-        self._stale_reads = stale_reads
-        self._visible_refs = visible_refs
+    reads: Reads
+    stale_reads: StaleReads
+    visible_refs: VisibleRefs
 
     async def open(
         self, context: Context, path: str, consistency: common_pb2.Consistency
@@ -58,25 +59,25 @@ class Views:
         path = normalize_address(path)
         reader = caller().revalidator
         if isinstance(reader, PreviewReader):
-            return self._visible_refs.shown_to(caller(), await reader.view(path))
+            return self.visible_refs.shown_to(caller(), await reader.view(path))
 
         level = _level(consistency)
         if AT in path:  # a moment is the same at every level
             past = await self._open(context, path, is_local=level == "local")
-            return self._visible_refs.shown_to(caller(), past)
+            return self.visible_refs.shown_to(caller(), past)
 
         if level in ("local", "at_least"):
             self._report_age(context)
 
         # A node that already has the revision need not ask the leader.
         if level == "at_least":
-            view = await self._reads.find(path, consistency="local")
+            view = await self.reads.find(path, consistency="local")
             if view is not None and _reached(view, consistency.at_least):
                 await self._check_ancestor(view, consistency.at_least)
-                return await self._visible_refs.read_by(caller(), view)
+                return await self.visible_refs.read_by(caller(), view)
 
         found = await self._open(context, path, is_local=level == "local")
-        view = await self._visible_refs.read_by(caller(), found)
+        view = await self.visible_refs.read_by(caller(), found)
         if level == "at_least":
             # This read was linearizable, so waiting for replication would not bring the revision.
             wanted = consistency.at_least
@@ -92,9 +93,9 @@ class Views:
         if not is_local:
             timeout_s = time_left_s(context, READ_INDEX_TIMEOUT_S)
             if current_change() is None:
-                return await self._reads.open_alone(path, timeout_s)
-            await self._reads.states.confirm(timeout_s)  # quotas and kept answers span repositories
-        return await self._reads.open(path, consistency="local")
+                return await self.reads.open_alone(path, timeout_s)
+            await self.reads.states.confirm(timeout_s)  # quotas and kept answers span repositories
+        return await self.reads.open(path, consistency="local")
 
     async def open_page(
         self,
@@ -112,9 +113,9 @@ class Views:
             raise InvalidArgument("page_token is not a token of this service")
         view = None
         if _level(consistency) == "linearizable":
-            view = await self._reads.find(normalize_address(path), consistency="local")
+            view = await self.reads.find(normalize_address(path), consistency="local")
         if view is not None and [view.row.incarnation, view.row.counter] >= seen:
-            view = await self._visible_refs.read_by(caller(), view)
+            view = await self.visible_refs.read_by(caller(), view)
         else:
             view = await self.open(context, path, consistency)
         await self._check_ancestor(view, common_pb2.Revision(incarnation=seen[0], counter=seen[1]))
@@ -132,7 +133,7 @@ class Views:
         if level == "at_least":
             raise InvalidArgument("consistency.at_least needs one repository; use linearizable")
         if level != "local":
-            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            await self.reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         else:
             self._report_age(context)
 
@@ -147,7 +148,7 @@ class Views:
         if (
             _level(consistency) != "linearizable"
             or not seen
-            or not await self._reads.states.has_applied(_positions(seen))
+            or not await self.reads.states.has_applied(_positions(seen))
         ):
             await self.confirm(context, consistency)
         return after.decode("utf-8", "replace")
@@ -158,21 +159,21 @@ class Views:
 
         A node that reads it as a plain key continues right after that row.
         """
-        applied = await self._reads.states.applied()
+        applied = await self.reads.states.applied()
         seen = ",".join(f"{group}:{index}" for group, index in sorted(applied.items()))
         return after.encode() + _SEEN + seen.encode("ascii")
 
     async def _check_ancestor(self, view: RepositoryView, wanted: common_pb2.Revision) -> None:
         """Raises RevisionNotReached if `wanted` is of an earlier incarnation and was lost."""
         if 0 < wanted.incarnation < view.row.incarnation:
-            await self._reads.states.in_group(
+            await self.reads.states.in_group(
                 view.group,
                 lambda state: refuse_lost_revision(state, view, wanted, RevisionNotReached),
             )
 
     def _report_age(self, context: Context) -> None:
         """Puts the age of a learner's state into the trailers of a read that no leader confirms."""
-        if (behind_ms := self._stale_reads.behind_ms) is not None:
+        if (behind_ms := self.stale_reads.behind_ms) is not None:
             context.set_trailing_metadata((("quorepo-state-age-ms", str(behind_ms)),))
 
 

@@ -1,6 +1,7 @@
 """BlobService of quorepo.v1: reads blobs by object id or path: whole, streamed or in batches."""
 
 import contextlib
+import dataclasses
 import hashlib
 from collections.abc import AsyncIterator
 from typing import Any
@@ -42,37 +43,30 @@ _Item = blob_pb2.BatchGetBlobsRequest.Item
 _Response = blob_pb2.BatchGetBlobsResponse
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class BlobService(blob_pb2_grpc.BlobServiceServicer):
     """Serves the calls that read and list blobs. See protos/quorepo/v1/blob.proto."""
 
-    def __init__(
-        self,
-        blob_chunks: BlobChunks,
-        guard: Guard,
-        history: HistoryReads,
-        lfs_files: LfsFiles,
-        reads: Reads,
-        views: Views,
-        api: ApiSection,
-    ) -> None:
-        self._blob_chunks = blob_chunks
-        self._guard = guard
-        self._history = history
-        self._lfs_files = lfs_files
-        self._reads = reads
-        self._states = reads.states
-        self._views = views
-        self._api = api
+    blob_chunks: BlobChunks
+    guard: Guard
+    history: HistoryReads
+    lfs_files: LfsFiles
+    reads: Reads
+    views: Views
+    api: ApiSection
+
+    def __post_init__(self) -> None:
+        self._states = self.reads.states
 
     async def GetBlob(
         self, request: blob_pb2.GetBlobRequest, context: Context
     ) -> blob_pb2.GetBlobResponse:
         """Returns a blob of at most api.unary_bytes_max in one message."""
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
 
-        at_most = self._api.unary_bytes_max
+        at_most = self.api.unary_bytes_max
 
         def read(history: History) -> blob_pb2.GetBlobResponse:
             size = objects.blob_size(history, view, oid)
@@ -89,16 +83,16 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                 revision=revision_message(view),
             )
 
-        return await self._history.read(view, read)
+        return await self.history.read(view, read)
 
     async def ReadBlob(
         self, request: blob_pb2.ReadBlobRequest, context: Context
     ) -> AsyncIterator[blob_pb2.ReadBlobResponse]:
         """Streams a blob in chunks. It waits for a slow client."""
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
-        size = await self._history.read(view, lambda history: objects.blob_size(history, view, oid))
+        size = await self.history.read(view, lambda history: objects.blob_size(history, view, oid))
         pointer = None
         if request.lfs and size in POINTER_BYTES:
             blob = await self._states.in_thread(lambda: objects.read_blob(view, oid))
@@ -107,13 +101,13 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         chunks: AsyncIterator[bytes]
         async with contextlib.AsyncExitStack() as stack:
             if pointer is None:
-                chunks = self._blob_chunks.of(view, oid, size)
+                chunks = self.blob_chunks.of(view, oid, size)
             elif pointer.size:
-                await download_lfs_files(self._reads, view, {pointer.oid: pointer.size})
-                file = await stack.enter_async_context(self._lfs_files.open_in(view, pointer.oid))
+                await download_lfs_files(self.reads, view, {pointer.oid: pointer.size})
+                file = await stack.enter_async_context(self.lfs_files.open_in(view, pointer.oid))
                 size, chunks = file.size, file.pieces()
             else:  # git-lfs uploads no empty file
-                size, chunks = 0, self._blob_chunks.of(view, oid, 0)
+                size, chunks = 0, self.blob_chunks.of(view, oid, 0)
             yield blob_pb2.ReadBlobResponse(
                 header=blob_pb2.ReadBlobResponse.Header(
                     oid=oid.hex(), size=size, revision=revision_message(view)
@@ -132,17 +126,17 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self, request: blob_pb2.BatchGetBlobsRequest, context: Context
     ) -> AsyncIterator[blob_pb2.BatchGetBlobsResponse]:
         """Streams blobs, up to api.batch_bytes_max in all. Small ones are read in groups."""
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         self._check_items(request)
 
-        view = await self._views.open(context, request.repository, request.consistency)
-        batch = await self._history.read(view, lambda history: _Batch(history, view, request))
+        view = await self.views.open(context, request.repository, request.consistency)
+        batch = await self.history.read(view, lambda history: _Batch(history, view, request))
         yield _Response(
             header=_Response.Header(items=len(request.items), revision=revision_message(view))
         )
 
         digest = hashlib.sha256()
-        bytes_max = self._api.batch_bytes_max
+        bytes_max = self.api.batch_bytes_max
         total_bytes = 0
         group: Group[_Response.Blob] = Group()
         while batch.position < len(request.items):
@@ -171,7 +165,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                 yield _Response(blob=blob)
                 if has_chunks:
                     oid = bytes.fromhex(blob.oid)
-                    async for chunk in self._blob_chunks.of(view, oid, blob.size):
+                    async for chunk in self.blob_chunks.of(view, oid, blob.size):
                         digest.update(chunk)
                         yield _Response(chunk=chunk)
 
@@ -180,7 +174,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         yield _Response(trailer=_Response.Trailer(sha256=digest.digest()))
 
     def _check_items(self, request: blob_pb2.BatchGetBlobsRequest) -> None:
-        api = self._api
+        api = self.api
         if len(request.items) > api.batch_objects_max:
             raise LimitExceeded(
                 f"{len(request.items)} items, api.batch_objects_max is {api.batch_objects_max}",
@@ -196,13 +190,13 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self, request: blob_pb2.ListBlobsRequest, context: Context
     ) -> blob_pb2.ListBlobsResponse:
         """Returns a page of the files in a commit's tree, with their sizes."""
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = str(request.lfs_pointers_only)
         key = PageKey("blobs", request.repository, request.commit, folder, flags)
         token = decoded_page(key, request.page_token, ("tree", "after", "commit"))
-        size = page_size(request.page_size, _PAGE_SIZE, self._api.page_size_max)
-        view = await self._views.open_page(context, request.repository, request.consistency, token)
+        size = page_size(request.page_size, _PAGE_SIZE, self.api.page_size_max)
+        view = await self.views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
         def prepare(history: History) -> queries.Blobs:
@@ -227,8 +221,8 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                 made.next_page_token = encoded_page(key, following, view)
             return made
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.Blobs, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.Blobs, prepare, finish, timeout_s)
 
 
 class _Batch:

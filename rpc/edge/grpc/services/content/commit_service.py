@@ -1,6 +1,7 @@
 """CommitService of quorepo.v1: reads commits, their trees and their history."""
 
 import contextlib
+import dataclasses
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
@@ -69,52 +70,45 @@ _CHECKED_AT_ONCE_MAX = 50  # names; more are looked up in a thread
 _PASSED_BY_ONE, _PASSED_BY_EACH = 10_000, 4
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class CommitService(commit_pb2_grpc.CommitServiceServicer):
     """Serves the calls that read commits, trees and history.
 
     Has the calls in the order of protos/quorepo/v1/commit.proto.
     """
 
-    def __init__(
-        self,
-        foreign: ForeignRevisions,
-        guard: Guard,
-        history: HistoryReads,
-        views: Views,
-        api: ApiSection,
-    ) -> None:
-        self._foreign = foreign
-        self._guard = guard
-        self._history = history
-        self._views = views
-        self._api = api
+    foreign: ForeignRevisions
+    guard: Guard
+    history: HistoryReads
+    views: Views
+    api: ApiSection
 
     async def GetCommit(
         self, request: commit_pb2.GetCommitRequest, context: Context
     ) -> commit_pb2.GetCommitResponse:
         """Returns one commit."""
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetCommitResponse:
             oid = resolve_commit(history, view, request.commit)
             commit = commit_message(view, oid)
             return commit_pb2.GetCommitResponse(commit=commit, revision=revision_message(view))
 
-        return await self._history.read(view, read, small=True)
+        return await self.history.read(view, read, small=True)
 
     async def GetTag(
         self, request: commit_pb2.GetTagRequest, context: Context
     ) -> commit_pb2.GetTagResponse:
         """Returns one annotated tag."""
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetTagResponse:
             tag = tag_message(history, _tag_named(history, view, request.tag))
             return commit_pb2.GetTagResponse(tag=tag, revision=revision_message(view))
 
-        return await self._history.read(view, read, small=True)
+        return await self.history.read(view, read, small=True)
 
     async def GetSignedBytes(
         self, request: commit_pb2.GetSignedBytesRequest, context: Context
@@ -122,9 +116,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         """Returns the signature of a commit or tag and the payload that it signs, never truncated,
         because a part cannot be verified.
         """
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
-        at_most = self._api.unary_bytes_max
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
+        at_most = self.api.unary_bytes_max
 
         def content(oid: bytes) -> bytes:
             size = view.packs.object_size(oid)
@@ -147,7 +141,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 oid=oid.hex(), payload=payload, signature=signature, revision=revision_message(view)
             )
 
-        return await self._history.read(view, read, small=True)
+        return await self.history.read(view, read, small=True)
 
     async def ListTree(
         self, request: commit_pb2.ListTreeRequest, context: Context
@@ -155,16 +149,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         """Returns a page of the entries of a git tree, like `git ls-tree`. The token names the
         tree, because the branch may move.
         """
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = f"{request.recursive}{request.with_folders}{request.with_last_commit}"
         key = PageKey("tree", request.repository, request.commit, folder, flags)
         token = decoded_page(key, request.page_token, ("tree", "after", "commit"))
-        at_most = self._api.page_size_max
+        at_most = self.api.page_size_max
         if request.with_last_commit:
             at_most = min(at_most, _LAST_COMMITS_MAX)
         size = page_size(request.page_size, _PAGE_SIZE, at_most)
-        view = await self._views.open_page(context, request.repository, request.consistency, token)
+        view = await self.views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
         def prepare(history: History) -> queries.Tree:
@@ -191,8 +185,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 made.next_page_token = encoded_page(key, following, view)
             return made
 
-        timeout_s = read_timeout_s(self._api, context)
-        response = await self._history.ask(view, queries.Tree, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        response = await self.history.ask(view, queries.Tree, prepare, finish, timeout_s)
         if request.with_last_commit and response.entries:
             await self._add_last_commits(view, start["commit"], response, timeout_s)
         return response
@@ -201,14 +195,14 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetTreeEntryRequest, context: Context
     ) -> commit_pb2.GetTreeEntryResponse:
         """Returns the entry at a path, with its content if that is small enough."""
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         if request.data_bytes_max > ANSWER_BYTES_MAX:
             raise InvalidArgument(
                 f"data_bytes_max is {request.data_bytes_max}, at most {ANSWER_BYTES_MAX} is "
                 "allowed",
                 next_step="use BlobService.ReadBlob",
             )
-        view = await self._views.open(context, request.repository, request.consistency)
+        view = await self.views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetTreeEntryResponse:
             root = tree_of(history, view, request.commit, b"")[1]
@@ -219,13 +213,13 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
             if entry.type in (BLOB, TREE):
                 response.size = history.size(entry.oid)
-                self._history.note_reached(view, entry.oid)
+                self.history.note_reached(view, entry.oid)
             is_small = 0 < request.data_bytes_max >= response.size
             if entry.type == BLOB and is_small:
                 response.data = objects.read_blob(view, entry.oid)
             return response
 
-        return await self._history.read(view, read, small=True)
+        return await self.history.read(view, read, small=True)
 
     async def ListCommits(
         self, request: commit_pb2.ListCommitsRequest, context: Context
@@ -233,7 +227,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         """Returns a page of commits, like `git log`. The token holds the commits that the log began
         with.
         """
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
 
         paths = self._log_paths(request)
         if request.order not in commit_pb2.CommitOrder.values():
@@ -250,10 +244,10 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         token = decoded_page(
             key, request.page_token, ("tips", "exclusions", *page_fields(request)), ("offset",)
         )
-        size = page_size(request.page_size, _PAGE_SIZE, self._api.page_size_max)
+        size = page_size(request.page_size, _PAGE_SIZE, self.api.page_size_max)
 
-        view = await self._views.open_page(context, request.repository, request.consistency, token)
-        view = await self._foreign.join(context, view, request, token)
+        view = await self.views.open_page(context, request.repository, request.consistency, token)
+        view = await self.foreign.join(context, view, request, token)
         start = page_start(view)  # `prepare` completes it, and `finish` makes a token of it
 
         def prepare(history: History) -> queries.Log:
@@ -291,10 +285,10 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 response.next_page_token = encoded_page(key, following, view)
             return response
 
-        timeout_s = read_timeout_s(self._api, context)
+        timeout_s = read_timeout_s(self.api, context)
         searches = paths or request.author or request.message_contains
         is_short = not searches and start["offset"] + size <= _COMMITS_AT_ONCE_MAX
-        return await self._history.ask(
+        return await self.history.ask(
             view, queries.Log, prepare, finish, timeout_s, is_short=is_short
         )
 
@@ -302,11 +296,11 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.CountCommitsRequest, context: Context
     ) -> commit_pb2.CountCommitsResponse:
         """Counts the commits that match the request, like `git rev-list --count`."""
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         paths = self._log_paths(request)
         _check_count_max(request.count_max)
-        view = await self._views.open(context, request.repository, request.consistency)
-        view = await self._foreign.join(context, view, request)
+        view = await self.views.open(context, request.repository, request.consistency)
+        view = await self.foreign.join(context, view, request)
 
         def prepare(history: History) -> queries.Count:
             tips, exclusions = _log_ends(history, view, request)
@@ -324,8 +318,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         def finish(history: History, found: int) -> commit_pb2.CountCommitsResponse:
             return commit_pb2.CountCommitsResponse(count=found, revision=revision_message(view))
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.Count, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.Count, prepare, finish, timeout_s)
 
     async def CountDivergingCommits(
         self, request: commit_pb2.CountDivergingCommitsRequest, context: Context
@@ -333,10 +327,10 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         """Counts how many commits each of two git revisions is ahead of the other, like `git
         rev-list --left-right --count`.
         """
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         _check_count_max(request.count_max)
-        view = await self._views.open(context, request.repository, request.consistency)
-        view = await self._foreign.join(context, view, request)
+        view = await self.views.open(context, request.repository, request.consistency)
+        view = await self.foreign.join(context, view, request)
 
         def prepare(history: History) -> queries.Diverging:
             return queries.Diverging(
@@ -352,15 +346,15 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 left_count=found[0], right_count=found[1], revision=revision_message(view)
             )
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.Diverging, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.Diverging, prepare, finish, timeout_s)
 
     async def IsAncestor(
         self, request: commit_pb2.IsAncestorRequest, context: Context
     ) -> commit_pb2.IsAncestorResponse:
         """Returns whether one commit is an ancestor of another."""
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> queries.IsAncestor:
             return queries.IsAncestor(
@@ -371,16 +365,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         def finish(history: History, found: bool) -> commit_pb2.IsAncestorResponse:
             return commit_pb2.IsAncestorResponse(is_ancestor=found, revision=revision_message(view))
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.IsAncestor, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.IsAncestor, prepare, finish, timeout_s)
 
     async def GetLastCommitForPath(
         self, request: commit_pb2.GetLastCommitForPathRequest, context: Context
     ) -> commit_pb2.GetLastCommitForPathResponse:
         """Returns the newest commit that changed a path."""
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         path = objects.normal_path(request.path)
-        view = await self._views.open(context, request.repository, request.consistency)
+        view = await self.views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> queries.LastCommits:
             tip = resolve_commit(history, view, request.commit)
@@ -397,8 +391,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 commit=commits[0] if commits else None, revision=revision_message(view)
             )
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.LastCommits, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.LastCommits, prepare, finish, timeout_s)
 
     async def Blame(
         self, request: commit_pb2.BlameRequest, context: Context
@@ -406,14 +400,14 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         """Streams a file's blame: ranges of lines (hunks), each with the commit that last changed
         it. Each commit is sent once, with its first hunk.
         """
-        await self._guard.authorize("read", request.repository)
-        api = self._api
+        await self.guard.authorize("read", request.repository)
+        api = self.api
         path = objects.normal_path(request.path)
         if request.last_line and request.last_line < request.first_line:
             raise InvalidArgument(
                 f"last_line {request.last_line} is before first_line {request.first_line}"
             )
-        view = await self._views.open(context, request.repository, request.consistency)
+        view = await self.views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> streams.Blame:
             commit = resolve_commit(history, view, request.commit)
@@ -430,16 +424,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 blame_file_bytes_max=api.blame_file_bytes_max,
             )
 
-        timeout_s = read_timeout_s(self._api, context)
+        timeout_s = read_timeout_s(self.api, context)
 
         async def read_commits(oids: Sequence[bytes]) -> Sequence[commit_pb2.Commit]:
             is_small = len(oids) <= _COMMITS_AT_ONCE_MAX
-            return await self._history.read(
+            return await self.history.read(
                 view, lambda history: commit_messages(view, oids, _BLAMED_BYTES_MAX), small=is_small
             )
 
         async with contextlib.aclosing(
-            self._history.stream(view, streams.Blame, prepare, timeout_s)
+            self.history.stream(view, streams.Blame, prepare, timeout_s)
         ) as parts:
             revision = revision_message(view)
             async for message in blame_messages(parts, revision, read_commits, request.grouped):
@@ -449,14 +443,14 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetCommitStatsRequest, context: Context
     ) -> commit_pb2.GetCommitStatsResponse:
         """Counts the changes between a commit and its first parent."""
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
         heads: list[str] = []
 
         def prepare(history: History) -> queries.Stats:
             diff_range = diff_pb2.DiffRange(head=request.commit)
             ends, comparison = comparison_of(
-                history, view, self._api, diff_range, diff_pb2.DiffOptions()
+                history, view, self.api, diff_range, diff_pb2.DiffOptions()
             )
             heads.append(ends.head.hex())
             return queries.Stats(comparison)
@@ -473,8 +467,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.Stats, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.Stats, prepare, finish, timeout_s)
 
     async def CheckObjectsExist(
         self, request: commit_pb2.CheckObjectsExistRequest, context: Context
@@ -482,15 +476,15 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         """Reports for each git revision or object id in the request whether it names an object. A
         name that matches no object is not an error.
         """
-        await self._guard.authorize("read", request.repository)
-        at_most = self._api.batch_objects_max
+        await self.guard.authorize("read", request.repository)
+        at_most = self.api.batch_objects_max
         if len(request.revisions) > at_most:
             raise LimitExceeded(
                 f"{len(request.revisions)} revisions, api.batch_objects_max is {at_most}",
                 limit="api.batch_objects_max",
                 next_step="split it into several requests",
             )
-        view = await self._views.open(context, request.repository, request.consistency)
+        view = await self.views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.CheckObjectsExistResponse:
             names = request.revisions
@@ -509,7 +503,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         small = len(request.revisions) <= _CHECKED_AT_ONCE_MAX
         passed_max = _PASSED_BY_ONE + _PASSED_BY_EACH * at_most
         try:
-            return await self._history.read(view, read, small=small, budget=passed_max)
+            return await self.history.read(view, read, small=small, budget=passed_max)
         except ReadTooLarge:
             raise LimitExceeded(
                 f"the revisions lead past more than {passed_max} commits, which is the most where "
@@ -522,13 +516,13 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListFilesRequest, context: Context
     ) -> commit_pb2.ListFilesResponse:
         """Returns a page of the paths of all files below a folder of a commit."""
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         key = PageKey("files", request.repository, request.commit, folder)
         token = decoded_page(key, request.page_token, ("tree", "after", "commit"))
-        at_most = self._api.page_size_max
+        at_most = self.api.page_size_max
         size = page_size(request.page_size, min(_FILES_PAGE_SIZE, at_most), at_most)
-        view = await self._views.open_page(context, request.repository, request.consistency, token)
+        view = await self.views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
         def prepare(history: History) -> queries.Tree:
@@ -554,8 +548,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.Tree, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.Tree, prepare, finish, timeout_s)
 
     async def SearchContent(
         self, request: commit_pb2.SearchContentRequest, context: Context
@@ -563,8 +557,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         """Searches the files of a commit, like `git grep`. It runs in a worker, because a pattern
         can take very long.
         """
-        await self._guard.authorize("read", request.repository)
-        api = self._api
+        await self.guard.authorize("read", request.repository)
+        api = self.api
         paths = normal_paths(api, request.paths)
         if request.matches_max < 0:
             raise InvalidArgument(f"matches_max must not be negative, got {request.matches_max}")
@@ -574,7 +568,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 f"{api.search_matches_max}",
                 limit="api.search_matches_max",
             )
-        view = await self._views.open(context, request.repository, request.consistency)
+        view = await self.views.open(context, request.repository, request.consistency)
         commits: list[str] = []
 
         def prepare(history: History) -> queries.Search:
@@ -610,8 +604,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.Search, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.Search, prepare, finish, timeout_s)
 
     async def _add_last_commits(
         self,
@@ -623,7 +617,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         paths = [entry.path for entry in response.entries]
 
         query = LastCommitsOfEntries(bytes.fromhex(commit), paths)
-        commits = await self._history.ask(
+        commits = await self.history.ask(
             view,
             LastCommitsOfEntries,
             lambda _: query,
@@ -640,7 +634,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListCommitsRequest | commit_pb2.CountCommitsRequest
     ) -> list[bytes]:
         """Checks the limits of a log request and returns its normalized paths."""
-        api = self._api
+        api = self.api
         check_count(api, len(request.revisions), "revisions")
         check_count(api, len(request.exclusions), "exclusions")
         return normal_paths(api, request.paths)

@@ -95,34 +95,27 @@ def _check_trees(history: History, token: dict[str, Any]) -> None:
     decode_token_oids(history, [token[name] for name in ("old", "new") if token[name] not in known])
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class DiffService(diff_pb2_grpc.DiffServiceServicer):
     """Serves diffs, changed paths and diff statistics. See protos/quorepo/v1/diff.proto."""
 
-    def __init__(
-        self,
-        foreign: ForeignRevisions,
-        guard: Guard,
-        history: HistoryReads,
-        views: Views,
-        api: ApiSection,
-    ) -> None:
-        self._foreign = foreign
-        self._guard = guard
-        self._history = history
-        self._views = views
-        self._api = api
+    foreign: ForeignRevisions
+    guard: Guard
+    history: HistoryReads
+    views: Views
+    api: ApiSection
 
     async def Diff(
         self, request: diff_pb2.DiffRequest, context: Context
     ) -> AsyncIterator[diff_pb2.DiffResponse]:
         """Streams the changed files of a diff."""
-        await self._guard.authorize("read", request.repository)
+        await self.guard.authorize("read", request.repository)
         kind = _FORMATS.get(request.format)
         if kind is None:
             raise InvalidArgument(f"format {request.format} is unknown")
-        api = self._api
-        view = await self._views.open(context, request.repository, request.consistency)
-        view = await self._foreign.join(context, view, request)
+        api = self.api
+        view = await self.views.open(context, request.repository, request.consistency)
+        view = await self.foreign.join(context, view, request)
         diff_range, warnings = await self._plain(context, view, request.range)
         header = diff_pb2.DiffResponse.Header(revision=revision_message(view), warnings=warnings)
 
@@ -139,9 +132,9 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 diff_bytes_max=api.diff_bytes_max,
             )
 
-        timeout_s = read_timeout_s(self._api, context)
+        timeout_s = read_timeout_s(self.api, context)
         async with contextlib.aclosing(
-            self._history.stream(view, streams.Diff, prepare, timeout_s)
+            self.history.stream(view, streams.Diff, prepare, timeout_s)
         ) as parts:
             async for message in diff_messages(parts, header, request.grouped):
                 yield message
@@ -152,8 +145,8 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         """Returns a page of the paths that a diff changes. The token pins the trees of the first
         page.
         """
-        await self._guard.authorize("read", request.repository)
-        api = self._api
+        await self.guard.authorize("read", request.repository)
+        api = self.api
         query = request.options.SerializeToString(deterministic=True)
         asked = request.range.SerializeToString(deterministic=True)
         asked += request.foreign.SerializeToString(deterministic=True)
@@ -162,8 +155,8 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             key, request.page_token, ("old", "new", *page_fields(request)), ("offset",)
         )
         size = page_size(request.page_size, _PAGE_SIZE, api.page_size_max)
-        view = await self._views.open_page(context, request.repository, request.consistency, token)
-        view = await self._foreign.join(context, view, request, token)
+        view = await self.views.open_page(context, request.repository, request.consistency, token)
+        view = await self.foreign.join(context, view, request, token)
         diff_range = request.range
         warnings: list[str] = []
         if token is None:
@@ -200,19 +193,19 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 made.next_page_token = encoded_page(key, following, view)
             return made
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.Changes, prepare, finish, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(view, queries.Changes, prepare, finish, timeout_s)
 
     async def GetDiffStats(
         self, request: diff_pb2.GetDiffStatsRequest, context: Context
     ) -> diff_pb2.GetDiffStatsResponse:
         """Counts the changed files and the added and deleted lines."""
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
-        view = await self._foreign.join(context, view, request)
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
+        view = await self.foreign.join(context, view, request)
         diff_range, warnings = await self._plain(context, view, request.range)
-        ends, comparison = await self._history.read(
-            view, lambda it: comparison_of(it, view, self._api, diff_range, request.options)
+        ends, comparison = await self.history.read(
+            view, lambda it: comparison_of(it, view, self.api, diff_range, request.options)
         )
         applied = comparison.applies_attributes if request.options.apply_attributes else None
 
@@ -229,8 +222,8 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 warnings=warnings,
             )
 
-        timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(
+        timeout_s = read_timeout_s(self.api, context)
+        return await self.history.ask(
             view, queries.Stats, lambda history: queries.Stats(comparison), finish, timeout_s
         )
 
@@ -249,8 +242,8 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 raise InvalidArgument("from_merge_base needs two commits, not trees")
             return queries.MergeBases(commits=sides)
 
-        timeout_s = read_timeout_s(self._api, context)
-        bases = await self._history.ask(
+        timeout_s = read_timeout_s(self.api, context)
+        bases = await self.history.ask(
             view, queries.MergeBases, prepare, lambda _, found: found, timeout_s
         )
         if not bases:

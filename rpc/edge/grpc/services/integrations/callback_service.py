@@ -1,5 +1,6 @@
 """CallbackService of quorepo.v1: sets, removes and lists the callbacks of paths."""
 
+import dataclasses
 from urllib.parse import urlsplit
 
 from quorepo.cluster.state.machine.lookups import access
@@ -28,84 +29,77 @@ _SECRET_CHARACTERS_MIN, _SECRET_CHARACTERS_MAX = 16, 1024
 _FLAGS = ("fail_open", "authenticates", "renames")
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
     """Manages the HTTP callbacks that check pushes or authenticate users.
 
     See protos/quorepo/v1/callback.proto.
     """
 
-    def __init__(
-        self,
-        access_calls: AccessCalls,
-        directory: Directory,
-        guard: Guard,
-        owners: Owners,
-        callbacks_config: CallbacksSection,
-    ) -> None:
-        self._access_calls = access_calls
-        self._directory = directory
-        self._guard = guard
-        self._owners = owners
-        self._callbacks_config = callbacks_config
+    access_calls: AccessCalls
+    directory: Directory
+    guard: Guard
+    owners: Owners
+    callbacks_config: CallbacksSection
 
     async def SetCallback(
         self, request: callback_pb2.SetCallbackRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Stores a callback without calling it. Its address is checked at each use."""
-        resource = await self._guard.administered(caller(), request.callback.path)
+        resource = await self.guard.administered(caller(), request.callback.path)
         policy = self._policy(resource, request.callback.authenticates)
-        callback = _checked(request.callback, policy.scope, self._callbacks_config)
+        callback = _checked(request.callback, policy.scope, self.callbacks_config)
         if not _SECRET_CHARACTERS_MIN <= len(request.secret) <= _SECRET_CHARACTERS_MAX:
             raise InvalidArgument(
                 f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
                 next_step="generate one: openssl rand -hex 32",
             )
         if not request.replace:
-            for old in callbacks_on(self._directory, (policy.scope,)):
-                await self._access_calls.require_kept(
+            for old in callbacks_on(self.directory, (policy.scope,)):
+                await self.access_calls.require_kept(
                     request, f"the callback of {resource.path!r}", _dropped(request.callback, old)
                 )
 
         flags = [name for name in _FLAGS if getattr(callback, name)]
         policy.summary = ", ".join([callback.url, *flags])
-        owner = self._owners.record(caller(), "callback", resource)
+        owner = self.owners.record(caller(), "callback", resource)
         policy.record = record_of(callback, request.secret, owner)
         loss = None if callback.authenticates else self._loss(resource)
         change = ChangeAccess(set_policy=policy)
-        return (await self._access_calls.commit(request, context, change, loss))[0]
+        return (await self.access_calls.commit(request, context, change, loss))[0]
 
     async def RemoveCallback(
         self, request: callback_pb2.RemoveCallbackRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Removes a callback. Fails if there is none, so that a mistyped path is noticed."""
-        resource = await self._guard.administered(caller(), request.path)
+        resource = await self.guard.administered(caller(), request.path)
         policy = self._policy(resource, authenticates=False)
         change = ChangeAccess(set_policy=policy)
-        return (await self._access_calls.commit(request, context, change, self._loss(resource)))[0]
+        return (await self.access_calls.commit(request, context, change, self._loss(resource)))[0]
 
     def _loss(self, resource: Resource) -> Loss | None:
         """Returns what the users of the path's login callback lose with it, if there is one."""
-        if any(one.authenticates for one in callbacks_on(self._directory, resource.scopes[:1])):
+        if any(one.authenticates for one in callbacks_on(self.directory, resource.scopes[:1])):
             return Loss(resource.path, resource, paths=[resource.path])
         return None
 
     def _policy(self, resource: Resource, authenticates: bool) -> SetPolicy:
         scope = resource.scopes[0]
-        former = callbacks_on(self._directory, (scope,))
+        former = callbacks_on(self.directory, (scope,))
         sees_tokens = authenticates or any(callback.authenticates for callback in former)
-        if sees_tokens and not self._guard.may(caller(), "admin"):
+        if sees_tokens and not self.guard.may(caller(), "admin"):
             raise PermissionDenied("only an admin of '/' manages a callback that authenticates")
-        return self._access_calls.conditional_policy_change(CALLBACK, scope)
+        return self.access_calls.conditional_policy_change(CALLBACK, scope)
 
     async def ListCallbacks(
         self, request: callback_pb2.ListCallbacksRequest, context: Context
     ) -> callback_pb2.ListCallbacksResponse:
         """Returns a page of callbacks, sorted by path."""
-        resource = await self._guard.administered(caller(), request.path or "/")
+        resource = await self.guard.administered(caller(), request.path or "/")
         key = PageKey("callbacks", resource.path)
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        rows = await self._directory.many_rows(
+        rows = await self.directory.many_rows(
             access.policies_around,
             CALLBACK,
             resource.path,
@@ -118,10 +112,10 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
             stored = StoredCallback.FromString(record)
             stored.callback.path = path
             if stored.owner:
-                scope = path if path.endswith("/") else self._directory.resource(path).repository_id
+                scope = path if path.endswith("/") else self.directory.resource(path).repository_id
                 callback = Callback.of(PolicyRow(scope, "", record))
                 stored.callback.owner = owner_name(stored.owner)
-                stored.callback.problem = self._owners.why_stopped(callback)
+                stored.callback.problem = self.owners.why_stopped(callback)
             answer.callbacks.append(stored.callback)
         if len(rows) > size:
             answer.next_page_token = key.token(rows[size - 1][0].encode())

@@ -1,5 +1,6 @@
 """The calls of OperationService that combine commits: merges, cherry-picks, reverts, rebases."""
 
+import dataclasses
 from typing import Any
 
 from quorepo.rpc.config.sections import ApiSection
@@ -57,45 +58,36 @@ class _UpToDate(Exception):
         self.oid, self.revision = oid, revision
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class MergeCalls:
     """Runs merges, cherry-picks, reverts and rebases. See protos/quorepo/v1/operation.proto."""
 
-    def __init__(
-        self,
-        foreign: ForeignRevisions,
-        guard: Guard,
-        operations: Operations,
-        steps: OperationSteps,
-        views: Views,
-        visible_refs: VisibleRefs,
-        api: ApiSection,
-    ) -> None:
-        self._foreign = foreign
-        self._guard = guard
-        self._operations = operations
-        self._steps = steps
-        self._views = views
-        self._visible_refs = visible_refs
-        self._api = api
+    foreign: ForeignRevisions
+    guard: Guard
+    operations: Operations
+    steps: OperationSteps
+    views: Views
+    visible_refs: VisibleRefs
+    api: ApiSection
 
     async def merge(self, request: PB.MergeRequest, context: Context) -> PB.MergeResponse:
         """Merges a commit into a branch: makes one commit, fast-forwards the branch, or finds it up
         to date.
         """
-        branch = self._steps.destination(request, takes_resolutions=True)
+        branch = self.steps.destination(request, takes_resolutions=True)
         mode = _MODES.get(request.mode)
         if mode is None:
             raise InvalidArgument(f"mode {request.mode} is unknown")
         author = committer = b""
         if request.author.ByteSize():
-            author, committer = self._steps.people(request.author, request.committer)
+            author, committer = self.steps.people(request.author, request.committer)
         short = (request.destination.start or branch).removeprefix(b"refs/heads/")
         # Without the source's path, which the readers of this repository may not know.
         source = request.source or request.foreign.revision
         message = request.message or b"Merge %b into %b" % (source, short)
 
         async def build(view: RepositoryView) -> PreparedUpdate:
-            theirs = await self._steps.commit(view, request.source)
+            theirs = await self.steps.commit(view, request.source)
             ours = await self._start(view, branch, request.destination)
             text = message if message.endswith(b"\n") else message + b"\n"
             spec = merging.Merge(
@@ -112,7 +104,7 @@ class MergeCalls:
             return await self._build_on_tip(view, branch, spec, request, theirs)
 
         try:
-            done = await self._steps.change(request, branch, build, context, request.expected)
+            done = await self.steps.change(request, branch, build, context, request.expected)
         except _UpToDate as found:
             return PB.MergeResponse(
                 outcome=PB.MergeResponse.OUTCOME_UP_TO_DATE,
@@ -128,9 +120,9 @@ class MergeCalls:
 
     async def check(self, request: PB.MergeCheckRequest, context: Context) -> PB.MergeCheckResponse:
         """Tries a merge and writes nothing."""
-        await self._guard.authorize("read", request.repository)
-        view = await self._views.open(context, request.repository, request.consistency)
-        view = await self._foreign.join(context, view, request)
+        await self.guard.authorize("read", request.repository)
+        view = await self.views.open(context, request.repository, request.consistency)
+        view = await self.foreign.join(context, view, request)
         spec = await self._checked(view, request)
         theirs = spec.theirs if isinstance(spec, merging.Merge) else spec.commit
         response = PB.MergeCheckResponse(
@@ -140,8 +132,8 @@ class MergeCalls:
         )
         labels = spec.ours.hex().encode(), theirs.hex().encode()
         texts = Texts(frozenset(request.texts.paths), labels) if request.HasField("texts") else None
-        timeout_s = read_timeout_s(self._api, context)
-        found = await self._operations.check_merge(view, spec, texts, timeout_s)
+        timeout_s = read_timeout_s(self.api, context)
+        found = await self.operations.check_merge(view, spec, texts, timeout_s)
         if isinstance(found, Refused):
             response.refusal = found.message
             return response
@@ -163,7 +155,7 @@ class MergeCalls:
         self, request: PB.CherryPickRequest, context: Context
     ) -> PB.CherryPickResponse:
         """Applies the change of a commit to a branch and keeps the author."""
-        committer = self._steps.person(request.committer, "committer")
+        committer = self.steps.person(request.committer, "committer")
         done = await self._pick(request, context, b"", committer, revert=False)
         return PB.CherryPickResponse(
             warnings=done.answer.get("warnings"),
@@ -174,7 +166,7 @@ class MergeCalls:
 
     async def revert(self, request: PB.RevertRequest, context: Context) -> PB.RevertResponse:
         """Makes a commit that undoes another commit."""
-        author, committer = self._steps.people(request.author, request.committer)
+        author, committer = self.steps.people(request.author, request.committer)
         done = await self._pick(request, context, author, committer, revert=True)
         return PB.RevertResponse(
             warnings=done.answer.get("warnings"),
@@ -185,15 +177,13 @@ class MergeCalls:
 
     async def rebase(self, request: PB.RebaseRequest, context: Context) -> PB.RebaseResponse:
         """Replays a branch's commits on a new base, and moves the branch to the result."""
-        branch = self._steps.destination(request)
-        committer = self._steps.person(request.committer, "committer")
+        branch = self.steps.destination(request)
+        committer = self.steps.person(request.committer, "committer")
 
         async def build(view: RepositoryView) -> PreparedUpdate:
-            onto = await self._steps.commit(view, request.onto)
-            upstream = (
-                await self._steps.commit(view, request.upstream) if request.upstream else onto
-            )
-            commits_max = self._api.rebase_commits_max
+            onto = await self.steps.commit(view, request.onto)
+            upstream = await self.steps.commit(view, request.upstream) if request.upstream else onto
+            commits_max = self.api.rebase_commits_max
             ours = await self._start(view, branch, request.destination)
             spec = merging.Rebase(
                 ours,
@@ -207,7 +197,7 @@ class MergeCalls:
             return await self._build_on_tip(view, branch, spec, request, onto)
 
         try:
-            done = await self._steps.change(request, branch, build, context, request.expected)
+            done = await self.steps.change(request, branch, build, context, request.expected)
         except _UpToDate as found:
             return PB.RebaseResponse(commit_oid=found.oid.hex(), revision=found.revision)
         return PB.RebaseResponse(
@@ -221,10 +211,10 @@ class MergeCalls:
     async def _pick(
         self, request: Any, context: Context, author: bytes, committer: bytes, *, revert: bool
     ) -> UpdateResult:
-        branch = self._steps.destination(request, takes_resolutions=True)
+        branch = self.steps.destination(request, takes_resolutions=True)
 
         async def build(view: RepositoryView) -> PreparedUpdate:
-            commit = await self._steps.commit(view, request.commit)
+            commit = await self.steps.commit(view, request.commit)
             ours = await self._start(view, branch, request.destination)
             spec = merging.Pick(
                 ours,
@@ -240,7 +230,7 @@ class MergeCalls:
             )
             return await self._build_on_tip(view, branch, spec, request, commit)
 
-        return await self._steps.change(request, branch, build, context, request.expected)
+        return await self.steps.change(request, branch, build, context, request.expected)
 
     async def _build_on_tip(
         self,
@@ -254,7 +244,7 @@ class MergeCalls:
         actual = view.refs.get(branch)
         wanted = expected_value(view, branch, actual, request.expected)
         keeps = value_to_keep(view, branch, request)
-        made = await self._steps.make(view, branch, spec, keeps)
+        made = await self.steps.make(view, branch, spec, keeps)
         if made.oid == actual == spec.ours:
             raise _UpToDate(made.oid, revision_message(view))
         return PreparedUpdate.of(made, wanted, [spec.ours, other])
@@ -262,8 +252,8 @@ class MergeCalls:
     async def _start(self, view: RepositoryView, ref: bytes, destination: PB.Destination) -> bytes:
         """The commit that an operation builds on."""
         if destination.HasField("start"):
-            return await self._steps.branch_or_commit(view, destination.start)
-        if (tip := await self._steps.tip(view, ref)) is None:
+            return await self.steps.branch_or_commit(view, destination.start)
+        if (tip := await self.steps.tip(view, ref)) is None:
             what = "branch" if ref.startswith(b"refs/heads/") else "ref"
             raise NotFound(f"{what} {shown(ref)} does not exist", missing="ref")
         return tip
@@ -277,8 +267,8 @@ class MergeCalls:
             raise InvalidArgument("pick.target takes the place of target: set only pick.target")
         if is_pick and not (request.source or request.HasField("foreign")):
             raise InvalidArgument("pick needs the commit in source")
-        ours = await self._steps.branch_or_commit(view, pick.target or request.target)
-        theirs = await self._steps.commit(view, request.source)
+        ours = await self.steps.branch_or_commit(view, pick.target or request.target)
+        theirs = await self.steps.commit(view, request.source)
         if is_pick:
             return merging.Pick(
                 ours,

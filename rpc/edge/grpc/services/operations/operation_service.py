@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -77,74 +78,60 @@ def _counted(method: _Method) -> _Method:
             outcome = "cancelled"
             raise
         finally:
-            seconds, metrics = time.monotonic() - started, service._metrics
+            seconds, metrics = time.monotonic() - started, service.metrics
             # After the answer is on its way.
             asyncio.get_running_loop().call_soon(_count, metrics, operation, outcome, seconds)
 
     return call
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class OperationService(operation_pb2_grpc.OperationServiceServicer):
     """Serves the calls that make commits, merges, branches and tags on the server.
 
     Has the calls in the order of protos/quorepo/v1/operation.proto.
     """
 
-    def __init__(
-        self,
-        disk: DiskReserve,
-        guard: Guard,
-        history: HistoryReads,
-        merges: MergeCalls,
-        operations: Operations,
-        reads: Reads,
-        steps: OperationSteps,
-        views: Views,
-        visible_refs: VisibleRefs,
-        metrics: EdgeMetrics,
-        api: ApiSection,
-        limits: StorageLimits,
-    ) -> None:
-        self._disk = disk
-        self._guard = guard
-        self._history = history
-        self._merges = merges
-        self._operations = operations
-        self._reads = reads
-        self._steps = steps
-        self._views = views
-        self._visible_refs = visible_refs
-        self._metrics = metrics
-        self._api = api
-        self._limits = limits
+    disk: DiskReserve
+    guard: Guard
+    history: HistoryReads
+    merges: MergeCalls
+    operations: Operations
+    reads: Reads
+    steps: OperationSteps
+    views: Views
+    visible_refs: VisibleRefs
+    metrics: EdgeMetrics
+    api: ApiSection
+    limits: StorageLimits
 
     @_counted
     async def CommitFiles(
         self, requests: AsyncIterator[Any], context: Context
     ) -> PB.CommitFilesResponse:
         """Creates a commit from streamed file changes or a patch, and updates the branch."""
-        stream = CommitStream(requests, self._api)
+        stream = CommitStream(requests, self.api)
         header = await stream.header()
-        branch = self._steps.destination(header)
-        await self._guard.authorize("write", header.repository)
+        branch = self.steps.destination(header)
+        await self.guard.authorize("write", header.repository)
         if header.committer.ByteSize() and not (header.author.ByteSize() or header.message):
-            author, committer = b"", self._steps.person(header.committer, "committer")  # mails
+            author, committer = b"", self.steps.person(header.committer, "committer")  # mails
         else:
-            author, committer = self._steps.people(header.author, header.committer)
+            author, committer = self.steps.people(header.author, header.committer)
         message = _message(header.message)
         left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-        async with self._operations.confirming(left_s) as confirmed:
-            view = await self._reads.find_decided(
+        async with self.operations.confirming(left_s) as confirmed:
+            view = await self.reads.find_decided(
                 normalize_path(header.repository)
-            ) or await self._views.open(context, header.repository, common_pb2.Consistency())
+            ) or await self.views.open(context, header.repository, common_pb2.Consistency())
             async with contextlib.AsyncExitStack() as stack:
-                spool = Upload(view.layout, self._disk)
-                limits = self._limits
+                spool = Upload(view.layout, self.disk)
+                limits = self.limits
                 incoming = Incoming(stream.content(view.object_format), limits.request_idle_s)
                 no_space = None
                 try:
                     await stack.enter_async_context(spool)
-                    with Phase("receive", self._metrics.operation_phase("receive")):
+                    with Phase("receive", self.metrics.operation_phase("receive")):
                         await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
                 except StorageFull as error:  # a retry gets its first answer without a build
                     no_space = error
@@ -157,13 +144,13 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                     parents = await self._parents(view, tip, header, stream.parents)
                     files = stream.operation(parents, spool, author, committer, message)
                     keeps = value_to_keep(view, branch, header)
-                    made = await self._steps.make(view, branch, files, keeps)
+                    made = await self.steps.make(view, branch, files, keeps)
                     made.answer["created"] = tip is None
                     return PreparedUpdate.of(
                         made, expected_value(view, branch, tip, header.expected)
                     )
 
-                done = await self._steps.run(
+                done = await self.steps.run(
                     header, branch, build, header.expected, context, confirmed
                 )
         return PB.CommitFilesResponse(
@@ -179,13 +166,13 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, request: PB.CreateBranchRequest, context: Context
     ) -> PB.CreateBranchResponse:
         """Points a new branch to an existing commit."""
-        branch = self._steps.branch(request.branch, is_new=True)
+        branch = self.steps.branch(request.branch, is_new=True)
 
         async def build(view: RepositoryView) -> PreparedUpdate:
-            oid = await self._steps.commit(view, request.start)
+            oid = await self.steps.commit(view, request.start)
             return PreparedUpdate(oid, None, {"oid": oid.hex()})
 
-        done = await self._steps.change(request, branch, build, context)
+        done = await self.steps.change(request, branch, build, context)
         return PB.CreateBranchResponse(
             oid=done.answer["oid"], revision=revision_of(done.result.revision)
         )
@@ -195,7 +182,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, request: PB.DeleteBranchRequest, context: Context
     ) -> PB.DeleteBranchResponse:
         """Deletes a branch, unless HEAD points to it."""
-        branch = self._steps.branch(request.branch)
+        branch = self.steps.branch(request.branch)
 
         async def build(view: RepositoryView) -> PreparedUpdate:
             if branch == view.head:
@@ -205,7 +192,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                 )
             return _deletion(view, branch, request.expected)
 
-        done = await self._steps.change(request, branch, build, context, request.expected)
+        done = await self.steps.change(request, branch, build, context, request.expected)
         return PB.DeleteBranchResponse(
             oid=done.answer["oid"], revision=revision_of(done.result.revision)
         )
@@ -215,21 +202,21 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, request: PB.CreateTagRequest, context: Context
     ) -> PB.CreateTagResponse:
         """Creates an annotated tag if the request has a message, else a lightweight tag."""
-        tag = ref_name(request.tag, _TAGS, self._limits, is_new=True)
-        tagger = self._steps.person(request.tagger, "tagger") if request.message else b""
+        tag = ref_name(request.tag, _TAGS, self.limits, is_new=True)
+        tagger = self.steps.person(request.tagger, "tagger") if request.message else b""
         message = _message(request.message)
 
         async def build(view: RepositoryView) -> PreparedUpdate:
-            seen = self._visible_refs.shown_to(caller(), view)
-            target = await self._history.read(
+            seen = self.visible_refs.shown_to(caller(), view)
+            target = await self.history.read(
                 seen, lambda history: resolve(history, seen, request.target), small=True
             )
             if not message:
                 return PreparedUpdate(target, None, {"oid": target.hex(), "target": target.hex()})
             annotated = MakeTag(target, tag.removeprefix(_TAGS), tagger, message)
-            return PreparedUpdate.of(await self._steps.make(view, tag, annotated), None)
+            return PreparedUpdate.of(await self.steps.make(view, tag, annotated), None)
 
-        done = await self._steps.change(request, tag, build, context)
+        done = await self.steps.change(request, tag, build, context)
         return PB.CreateTagResponse(
             oid=done.answer["oid"],
             target_oid=done.answer["target"],
@@ -241,12 +228,12 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, request: PB.DeleteTagRequest, context: Context
     ) -> PB.DeleteTagResponse:
         """Deletes a tag's ref. A tag object stays until a prune."""
-        tag = ref_name(request.tag, _TAGS, self._limits)
+        tag = ref_name(request.tag, _TAGS, self.limits)
 
         async def build(view: RepositoryView) -> PreparedUpdate:
             return _deletion(view, tag, request.expected)
 
-        done = await self._steps.change(request, tag, build, context, request.expected)
+        done = await self.steps.change(request, tag, build, context, request.expected)
         return PB.DeleteTagResponse(
             oid=done.answer["oid"], revision=revision_of(done.result.revision)
         )
@@ -257,21 +244,21 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         points a ref of this repository to it.
         """
         prefix = b"refs/" if request.name.startswith(b"refs/") else b"refs/heads/"
-        ref = ref_name(request.name, prefix, self._limits, is_new=True)
+        ref = ref_name(request.name, prefix, self.limits, is_new=True)
         request.foreign.SetInParent()  # so that an absent one is refused like an empty one
 
         async def build(view: RepositoryView) -> PreparedUpdate:
             assert view.foreign is not None
             wanted = expected_value(view, ref, view.refs.get(ref), request.expected)
             is_branch = ref.startswith(b"refs/heads/")
-            oid = await self._steps.commit(view, b"") if is_branch else view.foreign.oid
+            oid = await self.steps.commit(view, b"") if is_branch else view.foreign.oid
             is_free = request.force or request.expected.oid
             keeps = wanted if (is_branch or ref.startswith(_TAGS)) and not is_free else None
             return PreparedUpdate.of(
-                await self._steps.make(view, ref, Fetch(oid), keeps), wanted, [oid]
+                await self.steps.make(view, ref, Fetch(oid), keeps), wanted, [oid]
             )
 
-        done = await self._steps.change(request, ref, build, context, request.expected)
+        done = await self.steps.change(request, ref, build, context, request.expected)
         return PB.FetchRefResponse(
             oid=done.answer["oid"], revision=revision_of(done.result.revision)
         )
@@ -279,31 +266,31 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
     @_counted
     async def Merge(self, request: PB.MergeRequest, context: Context) -> PB.MergeResponse:
         """Merges a revision into a branch."""
-        return await self._merges.merge(request, context)
+        return await self.merges.merge(request, context)
 
     @_counted
     async def MergeCheck(
         self, request: PB.MergeCheckRequest, context: Context
     ) -> PB.MergeCheckResponse:
         """Tries a merge, and writes nothing."""
-        return await self._merges.check(request, context)
+        return await self.merges.check(request, context)
 
     @_counted
     async def CherryPick(
         self, request: PB.CherryPickRequest, context: Context
     ) -> PB.CherryPickResponse:
         """Applies the change of a commit to a branch."""
-        return await self._merges.cherry_pick(request, context)
+        return await self.merges.cherry_pick(request, context)
 
     @_counted
     async def Revert(self, request: PB.RevertRequest, context: Context) -> PB.RevertResponse:
         """Makes a commit that undoes another commit."""
-        return await self._merges.revert(request, context)
+        return await self.merges.revert(request, context)
 
     @_counted
     async def Rebase(self, request: PB.RebaseRequest, context: Context) -> PB.RebaseResponse:
         """Replays a branch's commits on a new base, and moves the branch."""
-        return await self._merges.rebase(request, context)
+        return await self.merges.rebase(request, context)
 
     async def _parents(
         self,
@@ -317,7 +304,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             return [base] if base else []
         if header.start or header.destination.HasField("start"):
             raise InvalidArgument("parents take the place of start: set only one of them")
-        parents = [await self._steps.branch_or_commit(view, name) for name in given]
+        parents = [await self.steps.branch_or_commit(view, name) for name in given]
         if len(set(parents)) < len(parents):
             raise InvalidArgument("parents name one commit twice")
         # Otherwise a retry after a lost race would drop the winner's commit.
@@ -334,12 +321,12 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         if header.destination.HasField("start"):
             if header.start:
                 raise InvalidArgument("set only one of start and destination.start")
-            return await self._steps.branch_or_commit(view, header.destination.start)
+            return await self.steps.branch_or_commit(view, header.destination.start)
         if tip is not None:
             return tip
         if not header.start and view.resolve(b"HEAD") is None:
             return None
-        return await self._steps.commit(view, header.start or b"HEAD")
+        return await self.steps.commit(view, header.start or b"HEAD")
 
 
 def _message(message: bytes) -> bytes:

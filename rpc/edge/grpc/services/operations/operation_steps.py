@@ -53,50 +53,35 @@ _YEAR_10000_S = 253_402_300_800
 _Build = Callable[[RepositoryView], Awaitable[PreparedUpdate]]
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class OperationSteps:
     """The shared steps of server-side Git writes: resolve names, build objects, update a ref.
 
     Acts for the caller of the running call.
     """
 
-    def __init__(
-        self,
-        disk: DiskReserve,
-        foreign: ForeignRevisions,
-        committed_files: CommittedFiles,
-        guard: Guard,
-        history: HistoryReads,
-        lfs_checker: LfsChecker,
-        operations: Operations,
-        visible_refs: VisibleRefs,
-        origins: Origins,
-        clock: Clock,
-        limits: StorageLimits,
-    ) -> None:
-        self._disk = disk
-        self._foreign = foreign
-        self._committed_files = committed_files
-        self._guard = guard
-        self._history = history
-        self._lfs_checker = lfs_checker
-        self._operations = operations
-        self._visible_refs = visible_refs
-        self._origins = origins
-        self._clock = clock
-        self._limits = limits
+    disk: DiskReserve
+    foreign: ForeignRevisions
+    committed_files: CommittedFiles
+    guard: Guard
+    history: HistoryReads
+    lfs_checker: LfsChecker
+    operations: Operations
+    visible_refs: VisibleRefs
+    origins: Origins
+    clock: Clock
+    limits: StorageLimits
 
     async def commit(self, view: RepositoryView, name: bytes) -> bytes:
         """Resolves a revision to a commit id, among the refs that the caller may see."""
-        view = self._visible_refs.shown_to(caller(), view)
-        return await self._history.read(
+        view = self.visible_refs.shown_to(caller(), view)
+        return await self.history.read(
             view, lambda history: resolve_commit(history, view, name), small=True
         )
 
     async def branch_or_commit(self, view: RepositoryView, name: bytes) -> bytes:
         """Resolves a name to a commit id like `commit`, but prefers a branch of that name."""
-        return await self.commit(
-            view, _as_branch(self._visible_refs.shown_to(caller(), view), name)
-        )
+        return await self.commit(view, _as_branch(self.visible_refs.shown_to(caller(), view), name))
 
     async def tip(self, view: RepositoryView, ref: bytes) -> bytes | None:
         """Returns the commit at the tip of the ref that an operation, such as a merge, builds on;
@@ -118,15 +103,15 @@ class OperationSteps:
 
         async def joined(view: RepositoryView) -> PreparedUpdate:
             """Opens the source late, so a retry gets its stored result even if that is gone."""
-            view = await self._foreign.join(context, view, request)
+            view = await self.foreign.join(context, view, request)
             built = dataclasses.replace(await build(view), object_format=view.object_format)
             return await self._with_trust(view, request, built)
 
-        await self._guard.authorize("write", request.repository)
+        await self.guard.authorize("write", request.repository)
         # Without an expectation of the client's a creation expects nothing to be there.
         wanted = PB.BranchExpectation(oid="") if expected is None else expected
         left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-        async with self._operations.confirming(left_s) as confirmed:
+        async with self.operations.confirming(left_s) as confirmed:
             return await self.run(
                 request, ref, joined, wanted, context, confirmed, is_long=has_foreign(request)
             )
@@ -162,11 +147,11 @@ class OperationSteps:
             option = _missing_lfs_option(request)
             return dataclasses.replace(await build(view), missing_lfs_option=option)
 
-        self._visible_refs.check_not_hidden(caller(), [ref])
-        done: UpdateResult = await self._operations.run(
+        self.visible_refs.check_not_hidden(caller(), [ref])
+        done: UpdateResult = await self.operations.run(
             normalize_path(request.repository),
             ref,
-            self._origins.of(request),
+            self.origins.of(request),
             with_options,
             again=expected.WhichOneof("kind") != "oid",
             confirmed=confirmed,
@@ -178,7 +163,7 @@ class OperationSteps:
 
     def branch(self, name: bytes, *, is_new: bool = False) -> bytes:
         """Returns the validated full ref name of a branch."""
-        return branch_name(name, self._limits, is_new=is_new)
+        return branch_name(name, self.limits, is_new=is_new)
 
     def destination(self, request: Any, *, takes_resolutions: bool = False) -> bytes:
         """Returns the full name of the ref that an operation, such as a merge, updates: the
@@ -192,7 +177,7 @@ class OperationSteps:
             raise InvalidArgument("destination.ref must be a full name, which begins with refs/")
         if request.destination.HasField("resolved") and not takes_resolutions:
             raise InvalidArgument("only Merge, CherryPick and Revert take resolutions")
-        return ref_name(request.destination.ref, b"refs/", self._limits, is_new=True)
+        return ref_name(request.destination.ref, b"refs/", self.limits, is_new=True)
 
     def people(
         self, author: commit_pb2.Signature, committer: commit_pb2.Signature
@@ -214,7 +199,7 @@ class OperationSteps:
         if abs(offset) > _OFFSET_MINUTES_MAX:
             raise InvalidArgument(f"{what}: utc_offset_minutes is {offset}")
         has_time = person.HasField("time")
-        seconds = person.time.seconds if has_time else self._clock.now_ms() // 1000
+        seconds = person.time.seconds if has_time else self.clock.now_ms() // 1000
         # `git log` dies of a time that is before 1970 in its own zone.
         if min(seconds, seconds + offset * 60) < 0 or seconds >= _YEAR_10000_S:
             raise InvalidArgument(
@@ -230,17 +215,17 @@ class OperationSteps:
         stores the LFS files that they point to. Raises MergeConflicted.
         """
         if view.foreign:
-            await self._disk.await_space()
-        reserve_bytes = self._disk.reserve_bytes
-        made = await self._operations.make(
-            view, ref, operation, reserve_bytes, caller(), self._lfs_checker.own_urls, keeps
+            await self.disk.await_space()
+        reserve_bytes = self.disk.reserve_bytes
+        made = await self.operations.make(
+            view, ref, operation, reserve_bytes, caller(), self.lfs_checker.own_urls, keeps
         )
         if isinstance(made, merging.Conflicts):
             assert isinstance(operation, merging.Merge | merging.Pick | merging.Rebase)
             raise MergeConflicted(conflict_message(made, operation.ours))
         if isinstance(operation, CommitFiles) and made.lfs_files:
-            await self._committed_files.upload(view, ref, made, operation)
-        await self._committed_files.copy_from_source(view, ref, made)
+            await self.committed_files.upload(view, ref, made, operation)
+        await self.committed_files.copy_from_source(view, ref, made)
         return made
 
 

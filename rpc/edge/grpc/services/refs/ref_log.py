@@ -1,5 +1,6 @@
 """`ListRefLog`: pages of the changes of a repository's refs, the newest first."""
 
+import dataclasses
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
@@ -42,49 +43,40 @@ def full_name(limits: StorageLimits, name: bytes) -> bytes:
     return ref_name(name, prefix, limits)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RefLog:
     """Lists the past changes of a repository's refs.
 
     See protos/quorepo/v1/ref.proto, ListRefLog.
     """
 
-    def __init__(
-        self,
-        guard: Guard,
-        history: HistoryReads,
-        states: States,
-        views: Views,
-        visible_refs: VisibleRefs,
-        api: ApiSection,
-        limits: StorageLimits,
-    ) -> None:
-        self._guard = guard
-        self._history = history
-        self._states = states
-        self._views = views
-        self._visible_refs = visible_refs
-        self._api = api
-        self._limits = limits
+    guard: Guard
+    history: HistoryReads
+    states: States
+    views: Views
+    visible_refs: VisibleRefs
+    api: ApiSection
+    limits: StorageLimits
 
     async def page(self, request: ListRefLogRequest, context: Context) -> ListRefLogResponse:
         """Returns a page of the ref log.
 
         Needs the right to write: an old value leads to what a force push took back.
         """
-        await self._guard.authorize("write", request.repository)
+        await self.guard.authorize("write", request.repository)
 
         wanted = request.name  # empty: all refs
         if wanted not in (b"", b"HEAD"):
-            wanted = full_name(self._limits, wanted)
+            wanted = full_name(self.limits, wanted)
         key = PageKey("ref log", request.repository, wanted)
         token = decoded_page(key, request.page_token, numbers=("counter", "position"))
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
 
-        view = await self._views.open_page(context, request.repository, request.consistency, token)
+        view = await self.views.open_page(context, request.repository, request.consistency, token)
         start = (token["counter"], token["position"]) if token else (view.row.counter + 1, 0)
         if max(start) >= 2**63:  # too large for an SQLite integer
             raise InvalidArgument("page_token is not a token of this service")
-        hidden = self._visible_refs.hidden_from(caller())
+        hidden = self.visible_refs.hidden_from(caller())
         names = [wanted] if wanted else []
 
         def read(connection: Connection) -> tuple[ListRefLogResponse, list[LoggedChange]]:
@@ -116,10 +108,10 @@ class RefLog:
                 page.next_page_token = encoded_page(key, numbers, view)
             return page, changes[:count]
 
-        page, changes = await self._states.in_group(view.group, read)
+        page, changes = await self.states.in_group(view.group, read)
         if request.mark_forced:
-            timeout_s = read_timeout_s(self._api, context)
-            marks = await are_forced(self._history, view, changes, timeout_s)
+            timeout_s = read_timeout_s(self.api, context)
+            marks = await are_forced(self.history, view, changes, timeout_s)
             for entry, is_forced in zip(page.entries, marks, strict=True):
                 if is_forced is not None:
                     entry.forced = is_forced

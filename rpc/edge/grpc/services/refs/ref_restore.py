@@ -1,5 +1,6 @@
 """`RestoreRefs`: finds the refs' earlier values in the history, and proposes one transaction."""
 
+import dataclasses
 import hashlib
 import json
 import time
@@ -57,42 +58,32 @@ _CLOCK_SKEW_S = 5  # a client's "now" may be ahead of this node's
 _NAMED_MAX = 10  # refs in the text of an error
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RefRestores:
     """Resets a repository's refs to their values at an earlier moment.
 
     See protos/quorepo/v1/ref.proto, RestoreRefs.
     """
 
-    def __init__(
-        self,
-        guard: Guard,
-        reads: Reads,
-        entry_limit: EntryLimit,
-        transactions: Transactions,
-        views: Views,
-        visible_refs: VisibleRefs,
-        origins: Origins,
-        limits: StorageLimits,
-    ) -> None:
-        self._guard = guard
-        self._reads = reads
-        self._entry_limit = entry_limit
-        self._transactions = transactions
-        self._views = views
-        self._visible_refs = visible_refs
-        self._origins = origins
-        self._limits = limits
+    guard: Guard
+    reads: Reads
+    entry_limit: EntryLimit
+    transactions: Transactions
+    views: Views
+    visible_refs: VisibleRefs
+    origins: Origins
+    limits: StorageLimits
 
     async def run(self, request: RestoreRefsRequest, context: Context) -> RestoreRefsResponse:
         """Resets refs to their values at an earlier moment in one transaction; a retry gets the
         first attempt's answer.
         """
-        await self._guard.authorize("write", request.repository)
-        origin = self._origins.of(request)
+        await self.guard.authorize("write", request.repository)
+        origin = self.origins.of(request)
         names = self._names(request)
         # The view comes first, so that a retry never plans against its own effect.
-        view = await self._views.open(context, request.repository, Consistency())
-        kept = await self._reads.results.of(origin, view.repository_id)
+        view = await self.views.open(context, request.repository, Consistency())
+        kept = await self.reads.results.of(origin, view.repository_id)
         if kept is not None:
             return await self._first_answer(view, check_result(kept).transaction)
         changes = await self._plan(view, request, names)
@@ -109,15 +100,15 @@ class RefRestores:
     def _names(self, request: RestoreRefsRequest) -> set[bytes]:
         if b"HEAD" in request.names:
             raise InvalidArgument("a restore does not move HEAD", next_step="name the branch")
-        self._entry_limit.check_count(len(request.names), "names")
-        names = {full_name(self._limits, name) for name in request.names}
-        self._visible_refs.check_not_hidden(caller(), names)
+        self.entry_limit.check_count(len(request.names), "names")
+        names = {full_name(self.limits, name) for name in request.names}
+        self.visible_refs.check_not_hidden(caller(), names)
         return names
 
     async def _plan(
         self, view: RepositoryView, request: RestoreRefsRequest, names: Set[bytes]
     ) -> list[RefChange]:
-        left_alone = (b"HEAD", *self._visible_refs.hidden_from(caller()))
+        left_alone = (b"HEAD", *self.visible_refs.hidden_from(caller()))
 
         def read(connection: Connection) -> list[RefChange]:
             then, now = _counter(connection, view, request), view.row.counter
@@ -135,18 +126,18 @@ class RefRestores:
                 and oid != view.refs.get(name)
             ]
 
-        changes = await self._reads.states.in_group(view.group, read)
+        changes = await self.reads.states.in_group(view.group, read)
         check_depth(changes)
-        if not self._entry_limit.fits(changes):
-            is_count = len(changes) > self._entry_limit.refs_max
-            limit = self._entry_limit.refs_key if is_count else "raft.command_bytes_max"
+        if not self.entry_limit.fits(changes):
+            is_count = len(changes) > self.entry_limit.refs_max
+            limit = self.entry_limit.refs_key if is_count else "raft.command_bytes_max"
             raise LimitExceeded(
                 f"{len(changes)} refs differ, more than {limit} allows",
                 unchanged=True,
                 limit=limit,
                 next_step="restore them by name, in several requests",
             )
-        await self._reads.states.in_thread(lambda: _check_objects(view, changes))
+        await self.reads.states.in_thread(lambda: _check_objects(view, changes))
         return changes
 
     async def _commit(
@@ -156,11 +147,11 @@ class RefRestores:
             after_prune = target.view
             if after_prune is None or after_prune.repository_id != view.repository_id:
                 raise RepositoryNotFound(target.path)
-            await self._reads.states.in_thread(lambda: _check_objects(after_prune, changes))
+            await self.reads.states.in_thread(lambda: _check_objects(after_prune, changes))
             return Verified(target, is_restore=True)
 
         answer = json.dumps({"restore": _digest(view, changes)}).encode("ascii")
-        result = await self._transactions.commit(
+        result = await self.transactions.commit(
             Verified(Target(view.path, view, view.object_format), is_restore=True),
             changes,
             atomic=True,
@@ -185,7 +176,7 @@ class RefRestores:
             was_refused = any(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs)
             why = REFUSED_BEFORE if was_refused else "the request id belongs to another request"
             raise Rejected(why, unchanged=True, next_step="use a new request id")
-        reads, counter = self._reads, result.revision.counter
+        reads, counter = self.reads, result.revision.counter
         try:
             if counter > view.row.counter:
                 await reads.states.confirm()
@@ -197,7 +188,7 @@ class RefRestores:
                 f"the result is currently unavailable ({error.message})",
                 next_step="retry with the same request id",
             ) from error
-        hidden = self._visible_refs.hidden_from(caller())
+        hidden = self.visible_refs.hidden_from(caller())
         changes = [
             RefChange(name, new, old) for name, old, new in rows if not is_hidden(name, hidden)
         ]

@@ -1,6 +1,7 @@
 """RepositoryService's calls that stream a repository's content as one file."""
 
 import contextlib
+import dataclasses
 import hashlib
 from collections.abc import AsyncIterator
 
@@ -35,42 +36,38 @@ _FORMATS = {
 }
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class DownloadCalls:
     """Streams archives and bundles."""
 
-    def __init__(
-        self, guard: Guard, history: HistoryReads, reads: Reads, views: Views, api: ApiSection
-    ) -> None:
-        self._guard = guard
-        self._history = history
-        self._reads = reads
-        self._views = views
-        self._api = api
+    guard: Guard
+    history: HistoryReads
+    reads: Reads
+    views: Views
+    api: ApiSection
 
     async def GetArchive(
         self, request: repository_pb2.GetArchiveRequest, context: Context
     ) -> AsyncIterator[repository_pb2.GetArchiveResponse]:
         """Streams a tar or zip archive of a commit's files, like `git archive`."""
-        await self._guard.authorize("read", request.path)
+        await self.guard.authorize("read", request.path)
         kind = _FORMATS.get(request.format)
         if kind is None:
             raise InvalidArgument(f"format {request.format} is unknown")
         _check_prefix(request.prefix)
         folder = objects.normal_path(request.folder)
-        await self._reads.sources.refresh_revision(normalize_address(request.path), request.commit)
-        view = await self._views.open(context, request.path, request.consistency)
-        api = self._api
+        await self.reads.sources.refresh_revision(normalize_address(request.path), request.commit)
+        view = await self.views.open(context, request.path, request.consistency)
+        api = self.api
 
         def prepare(history: History) -> streams.Archive:
             asked = Archive(request.commit, folder, kind, request.prefix)
             return asked.stream(history, view, api.archive_bytes_max)
 
-        stream = await self._history.read(view, prepare)
+        stream = await self.history.read(view, prepare)
         if request.lfs:
             timeout_s = read_timeout_s(api, context)
-            stream.lfs = await lfs_contents(
-                self._history, self._reads, view, stream.tree, timeout_s
-            )
+            stream.lfs = await lfs_contents(self.history, self.reads, view, stream.tree, timeout_s)
         yield repository_pb2.GetArchiveResponse(
             header=repository_pb2.GetArchiveResponse.Header(
                 commit_oid=stream.comment,
@@ -79,8 +76,8 @@ class DownloadCalls:
             )
         )
         digest, size = hashlib.sha256(), 0
-        parts = self._history.stream(
-            view, streams.Archive, lambda _: stream, read_timeout_s(self._api, context)
+        parts = self.history.stream(
+            view, streams.Archive, lambda _: stream, read_timeout_s(self.api, context)
         )
         async with contextlib.aclosing(parts):
             async for part in parts:
@@ -96,10 +93,10 @@ class DownloadCalls:
         self, request: repository_pb2.CreateBundleRequest, context: Context
     ) -> AsyncIterator[repository_pb2.CreateBundleResponse]:
         """Streams a Git bundle of some refs and their history."""
-        await self._guard.authorize("read", request.path)
-        api = self._api
+        await self.guard.authorize("read", request.path)
+        api = self.api
         check_count(api, len(request.exclusions), "exclusions")
-        view = await self._views.open(context, request.path, request.consistency)
+        view = await self.views.open(context, request.path, request.consistency)
 
         def prepare(history: History) -> streams.Bundle:
             view.charge_all_refs()
@@ -120,15 +117,15 @@ class DownloadCalls:
                 bundle_bytes_max=api.bundle_bytes_max,
             )
 
-        stream = await self._history.read(view, prepare)
+        stream = await self.history.read(view, prepare)
         yield repository_pb2.CreateBundleResponse(
             header=repository_pb2.CreateBundleResponse.Header(
                 refs=len(stream.refs), revision=revision_message(view)
             )
         )
         digest, size = hashlib.sha256(), 0
-        parts = self._history.stream(
-            view, streams.Bundle, lambda _: stream, read_timeout_s(self._api, context)
+        parts = self.history.stream(
+            view, streams.Bundle, lambda _: stream, read_timeout_s(self.api, context)
         )
         async with contextlib.aclosing(parts):
             async for part in parts:

@@ -1,6 +1,7 @@
 """RepositoryService's call that verifies a repository's objects and LFS files."""
 
 import asyncio
+import dataclasses
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
@@ -24,33 +25,31 @@ from quorepo.storage.history.history_source import History
 from quorepo.v1 import repository_pb2
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class FsckCalls:
     """Checks the integrity of repositories, like `git fsck`."""
 
-    def __init__(
-        self, guard: Guard, history: HistoryReads, reads: Reads, views: Views, api: ApiSection
-    ) -> None:
-        self._guard = guard
-        self._history = history
-        self._reads = reads
-        self._views = views
-        self._api = api
+    guard: Guard
+    history: HistoryReads
+    reads: Reads
+    views: Views
+    api: ApiSection
 
     async def FsckRepository(
         self, request: repository_pb2.FsckRepositoryRequest, context: Context
     ) -> repository_pb2.FsckRepositoryResponse:
         """Reads and checks every object in a worker, and lists the missing LFS files."""
-        await self._guard.authorize("admin", request.path)
-        api = self._api
-        view = await self._views.open(context, request.path, request.consistency)
+        await self.guard.authorize("admin", request.path)
+        api = self.api
+        view = await self.views.open(context, request.path, request.consistency)
 
         def prepare(history: History) -> queries.Fsck:
-            fork = self._reads.forks.values(view)
+            fork = self.reads.forks.values(view)
             view.charge_all_refs()
             return queries.Fsck(list(view.refs.items()), api.fsck_problems_max, fork)
 
         timeout_s = time_left_s(context, api.fsck_timeout_s)
-        found = await self._history.ask(
+        found = await self.history.ask(
             view, queries.Fsck, prepare, lambda _, found: found, timeout_s, "fsck_timeout_s"
         )
         problems = [
@@ -83,7 +82,7 @@ class FsckCalls:
         never looks healthy. If there are problems, which may be the cause, it only warns."""
         try:
             async with asyncio.timeout(timeout_s if answer.problems else None):
-                missing = await missing_files(self._history, self._reads.states, view, timeout_s)
+                missing = await missing_files(self.history, self.reads.states, view, timeout_s)
         except (TimeoutError, QuorepoError) as error:
             if not answer.problems:
                 raise
@@ -93,7 +92,7 @@ class FsckCalls:
             return
         files = [
             answer.MissingLfsFile(oid_sha256=one.oid.hex(), size=one.size, path=one.path)
-            for one in missing[: self._api.fsck_problems_max]
+            for one in missing[: self.api.fsck_problems_max]
         ]
         answer.missing_lfs_files.extend(files[: count_that_fit([answer, *files]) - 1])
         answer.missing_lfs_file_count = len(missing)

@@ -4,6 +4,7 @@ It finds the *tombstone* (the deleted repository's row), and proposes the purge.
 the forks, because they keep their copies of its objects.
 """
 
+import dataclasses
 import math
 from sqlite3 import Connection
 
@@ -32,41 +33,39 @@ _FORKS_MAX = 1000
 _NAMED_MAX = 10
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RepositoryPurges:
     """Erases deleted repositories permanently.
 
     See protos/quorepo/v1/repository.proto, PurgeRepository.
     """
 
-    def __init__(
-        self, purges: Purges, guard: Guard, reads: Reads, origins: Origins, backup: BackupSection
-    ) -> None:
-        self._purges = purges
-        self._guard = guard
-        self._reads = reads
-        self._origins = origins
-        self._backup = backup
+    purges: Purges
+    guard: Guard
+    reads: Reads
+    origins: Origins
+    backup: BackupSection
 
     async def run(
         self, request: PurgeRepositoryRequest, context: Context
     ) -> PurgeRepositoryResponse:
         """Purges a repository. Needs an admin of `/`, since the answer names forks at any path."""
-        await self._guard.authorize("admin")
+        await self.guard.authorize("admin")
         # With a step of its own, the stored result of another call with this request id cannot be
         # mistaken for that of a purge.
-        origin = self._origins.of(request).at(Step.PURGE)
+        origin = self.origins.of(request).at(Step.PURGE)
         if bool(request.path) == bool(request.repository_id):
             raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
-        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        await self.reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         group, row = await self._tombstone(request, origin)
         response = await self.describe(group, row, request.forks_after)
         if request.dry_run:  # a retry of the purge itself could no longer report the sizes
             key = row.repository_id
-            found = await self._reads.states.in_group(group, lambda state: summaries(state, [key]))
+            found = await self.reads.states.in_group(group, lambda state: summaries(state, [key]))
             response.pack_bytes, response.lfs_bytes, _ = found[key]
         else:
             timeout_s = time_left_s(context, math.inf)
-            await self._purges.purge(group, row.repository_id, origin, timeout_s)
+            await self.purges.purge(group, row.repository_id, origin, timeout_s)
         return response
 
     async def _tombstone(
@@ -77,7 +76,7 @@ class RepositoryPurges:
         A retry gets the repository of the first attempt, never a later one with the same path.
         """
         path = request.path and normalize_path(request.path)
-        first = await self._reads.results.of(origin)
+        first = await self.reads.results.of(origin)
 
         def read(connection: Connection) -> list[RepositoryRow]:
             ids = [request.repository_id]
@@ -89,7 +88,7 @@ class RepositoryPurges:
                 )
             return [row for each in ids if (row := repository_in(connection, each))]
 
-        reads, name = self._reads, path or request.repository_id[:80]
+        reads, name = self.reads, path or request.repository_id[:80]
         found = [
             (group, row)
             for group in reads.states.groups
@@ -113,14 +112,14 @@ class RepositoryPurges:
         error = NotFound(
             f"there is no deleted repository {name!r}", next_step="quorepo repo deleted"
         )
-        error.metadata.update(self._guard.renamed_to(caller(), path))
+        error.metadata.update(self.guard.renamed_to(caller(), path))
         raise error
 
     async def describe(self, group: int, row: RepositoryRow, after: str) -> PurgeRepositoryResponse:
         """Builds the response to a purge: the repository's id and path, and a page of the related
         repositories, such as forks, that keep copies of its objects.
         """
-        forks = await self._reads.states.in_group(
+        forks = await self.reads.states.in_group(
             group, lambda state: sharing_repositories(state, row.repository_id)
         )
         page = [fork for fork in forks if fork[0] > after][:_FORKS_MAX]
@@ -139,7 +138,7 @@ class RepositoryPurges:
             repository_id=row.repository_id,
             revision=Revision(incarnation=row.incarnation, counter=row.counter),
             path=row.deleted_path or "",
-            forks=await self._reads.states.in_group(GROUP_DIRECTORY, named),
+            forks=await self.reads.states.in_group(GROUP_DIRECTORY, named),
             fork_count=len(forks),
-            has_backup=bool(self._backup.url),
+            has_backup=bool(self.backup.url),
         )

@@ -1,5 +1,6 @@
 """RepositoryService's calls that describe repositories from their state, without reading packs."""
 
+import dataclasses
 from functools import partial
 
 from quorepo.cluster.groups import GROUP_STORAGE
@@ -38,39 +39,31 @@ from quorepo.v1 import common_pb2, repository_pb2
 PAGE_SIZE, PAGE_SIZE_MAX = 100, 1000
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class QueryCalls:
     """Describes and lists repositories."""
 
-    def __init__(
-        self,
-        guard: Guard,
-        reads: Reads,
-        views: Views,
-        visible_refs: VisibleRefs,
-        visible_repositories: VisibleRepositories,
-        advertise: AdvertiseSection,
-    ) -> None:
-        self._guard = guard
-        self._reads = reads
-        self._views = views
-        self._visible_refs = visible_refs
-        self._visible_repositories = visible_repositories
-        self._advertise = advertise
+    guard: Guard
+    reads: Reads
+    views: Views
+    visible_refs: VisibleRefs
+    visible_repositories: VisibleRepositories
+    advertise: AdvertiseSection
 
     async def GetRepository(
         self, request: repository_pb2.GetRepositoryRequest, context: Context
     ) -> repository_pb2.GetRepositoryResponse:
         """Returns one repository, by path."""
-        await self._guard.authorize("read", request.path)
-        view = await self._views.open(context, request.path, request.consistency)
+        await self.guard.authorize("read", request.path)
+        view = await self.views.open(context, request.path, request.consistency)
         [found] = await self._described([repository_message(view)])
         totals = partial(lfs_totals, repository_id=view.repository_id)
-        lfs = await self._reads.states.lookup(view.group, totals)
+        lfs = await self.reads.states.lookup(view.group, totals)
         return repository_pb2.GetRepositoryResponse(
             repository=found,
             revision=revision_message(view),
-            http_url=self._advertise.clone_url(view.path),
-            ssh_url=self._advertise.ssh_url(view.path),
+            http_url=self.advertise.clone_url(view.path),
+            ssh_url=self.advertise.ssh_url(view.path),
             lfs_file_count=lfs.files,
         )
 
@@ -82,13 +75,13 @@ class QueryCalls:
         key = PageKey("repositories", request.path_prefix, *filter(None, chosen))
         token = key.key(request.page_token)
         size = page_size(request.page_size, PAGE_SIZE, PAGE_SIZE_MAX)
-        after = await self._views.confirm_page(context, request.consistency, token)
+        after = await self.views.confirm_page(context, request.consistency, token)
         is_chosen = partial(self._is_chosen, request.filter)
-        rows, following = await self._visible_repositories.readable_page(
+        rows, following = await self.visible_repositories.readable_page(
             caller(), after, size, request.path_prefix, request.filter.path_contains, is_chosen
         )
-        paths, hidden = [path for path, _ in rows], self._visible_refs.hidden_from(caller())
-        counted, last = await self._reads.states.in_group(
+        paths, hidden = [path for path, _ in rows], self.visible_refs.hidden_from(caller())
+        counted, last = await self.reads.states.in_group(
             GROUP_STORAGE, lambda state: with_counts(state, paths, at_or_below(*hidden))
         )
         # The rows were read again with their counts, and may have changed.
@@ -99,7 +92,7 @@ class QueryCalls:
         following = found[count - 1].path if count < len(found) else last or following
         return repository_pb2.ListRepositoriesResponse(
             repositories=found[:count],
-            next_page_token=following and key.token(await self._views.spanning_key(following)),
+            next_page_token=following and key.token(await self.views.spanning_key(following)),
         )
 
     async def CheckRepositoryExists(
@@ -107,10 +100,10 @@ class QueryCalls:
     ) -> repository_pb2.CheckRepositoryExistsResponse:
         """Returns whether a path has a repository that the caller may read."""
         path = normalize_address(request.path)
-        await self._views.confirm(context, request.consistency)
+        await self.views.confirm(context, request.consistency)
         try:
-            await self._guard.authorize("read", path)
-            view = await self._reads.open(path, consistency="local")
+            await self.guard.authorize("read", path)
+            view = await self.reads.open(path, consistency="local")
         except RepositoryNotFound:
             return repository_pb2.CheckRepositoryExistsResponse(exists=False)
         return repository_pb2.CheckRepositoryExistsResponse(
@@ -123,13 +116,13 @@ class QueryCalls:
         """Returns the size and number of a repository's packs and LFS files, counted for one
         replica, and its numbers of objects and refs.
         """
-        await self._guard.authorize("read", request.path)
-        view = await self._views.open(context, request.path, request.consistency)
+        await self.guard.authorize("read", request.path)
+        view = await self.views.open(context, request.path, request.consistency)
 
-        lfs = await self._reads.states.in_group(
+        lfs = await self.reads.states.in_group(
             view.group, lambda state: lfs_totals(state, view.repository_id)
         )
-        is_partial = self._reads.sources.is_partial(view.path)
+        is_partial = self.reads.sources.is_partial(view.path)
 
         def read() -> repository_pb2.GetRepositorySizeResponse:
             packs = view.pack_rows
@@ -144,7 +137,7 @@ class QueryCalls:
                 revision=revision_message(view),
             )
 
-        return await self._reads.states.in_thread(read)
+        return await self.reads.states.in_thread(read)
 
     async def GetRepositoryChecksum(
         self, request: repository_pb2.GetRepositoryChecksumRequest, context: Context
@@ -152,8 +145,8 @@ class QueryCalls:
         """Returns a digest of the repository's refs, which is equal on all replicas at one
         revision.
         """
-        await self._guard.authorize("read", normalize_path(request.path))
-        view = await self._views.open(context, request.path, request.consistency)
+        await self.guard.authorize("read", normalize_path(request.path))
+        view = await self.views.open(context, request.path, request.consistency)
         return repository_pb2.GetRepositoryChecksumResponse(
             checksum=view.row.checksum.hex(), revision=revision_message(view)
         )
@@ -163,15 +156,15 @@ class QueryCalls:
     ) -> repository_pb2.ListDeletedRepositoriesResponse:
         """Returns a page of deleted repositories, sorted by id."""
         if caller().reads_all:
-            await self._guard.authorize("delete")
+            await self.guard.authorize("delete")
         key = PageKey("deleted")  # its position is valid for any `below`
         token = key.key(request.page_token)
         size = page_size(request.page_size, PAGE_SIZE, PAGE_SIZE_MAX)
-        after = await self._views.confirm_page(context, request.consistency, token)
-        rows, following = await self._visible_repositories.undeletable_page(
+        after = await self.views.confirm_page(context, request.consistency, token)
+        rows, following = await self.visible_repositories.undeletable_page(
             caller(), after, size, request.below.strip("/")
         )
-        sizes = await self._reads.states.in_group(
+        sizes = await self.reads.states.in_group(
             GROUP_STORAGE, lambda state: summaries(state, [row.repository_id for row in rows])
         )
         found = [
@@ -190,7 +183,7 @@ class QueryCalls:
         following = rows[count - 1].repository_id if len(rows) > count else following
         return repository_pb2.ListDeletedRepositoriesResponse(
             repositories=found[:count],
-            next_page_token=following and key.token(await self._views.spanning_key(following)),
+            next_page_token=following and key.token(await self.views.spanning_key(following)),
         )
 
     def _is_chosen(
@@ -208,22 +201,22 @@ class QueryCalls:
 
     def _shown_source(self, source: str | None) -> str:
         """Returns the id of a fork's source if the caller may read that, or else an empty one."""
-        return source if source and self._visible_repositories.may_read(caller(), source) else ""
+        return source if source and self.visible_repositories.may_read(caller(), source) else ""
 
     async def _described(
         self, messages: list[repository_pb2.Repository]
     ) -> list[repository_pb2.Repository]:
         """Completes messages with their sizes, their expiry and what depends on rights."""
         ids = [one.repository_id for one in messages]
-        ends_ms = await expiry_times_ms(self._reads.states, ids)
-        found = await self._reads.states.in_group(
+        ends_ms = await expiry_times_ms(self.reads.states, ids)
+        found = await self.reads.states.in_group(
             GROUP_STORAGE, partial(summaries, repository_ids=ids)
         )
         for message in messages:
             message.pack_bytes, message.lfs_bytes, pushed_ms = found[message.repository_id]
             if pushed_ms is not None:
                 message.push_time.FromMilliseconds(pushed_ms)
-            message.past_open = self._guard.is_past_open(
+            message.past_open = self.guard.is_past_open(
                 Resource(message.path, message.repository_id)
             )
             if end_ms := ends_ms.get(message.repository_id):
