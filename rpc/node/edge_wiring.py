@@ -42,7 +42,8 @@ from quorepo.rpc.edge.wiring.http_handlers import (
 from quorepo.rpc.edge.wiring.ssh_handlers import new_ssh_server, ssh_handlers
 from quorepo.rpc.features.imports.wiring import ImportParts, wire_imports
 from quorepo.rpc.features.mirrors.wiring import MirrorParts, wire_mirrors
-from quorepo.rpc.features.web.wiring import cluster_routes, wire_site
+from quorepo.rpc.features.web.cluster_page import ClusterPage
+from quorepo.rpc.features.web.wiring import wire_site
 from quorepo.rpc.features.webhooks.wiring import WebhookParts, wire_webhooks
 from quorepo.storage.errors import FatalError
 
@@ -91,12 +92,16 @@ class Edge(EdgeParts):
 
     def git_application(self) -> web.Application:
         """Creates the HTTP application that serves git, /healthz and /readyz."""
-        site = wire_site(self, cluster_routes(self, self.health), relay=None)
+        access, health = self.access, self.health
+        cluster_page = ClusterPage(
+            health.activity, access.cookies, access.guard, health.health_watch
+        )
+        site = wire_site(self, cluster_page.routes(), relay=None)
         calls = connect_routes(self.api.methods if self.config.api.over_http else None)
-        login = login_route(self.access.auditor, self.replica.directory, self.config)
+        login = login_route(access.auditor, self.replica.directory, self.config)
         git = smart_http_handlers(self, site, self.writes.pushes)
 
-        routes = git.routes(self.health.readiness, [*self._lfs_routes(), *calls, login])
+        routes = git.routes(health.readiness, [*self._lfs_routes(), *calls, login])
         application = http_application(self, routes)
         if site is not None:
             application.on_response_prepare.append(site.on_prepare)

@@ -3,9 +3,7 @@
 from aiohttp.typedefs import Handler
 
 from quorepo.rpc.edge.access.demo_link import DemoLink
-from quorepo.rpc.edge.wiring.health import HealthParts
 from quorepo.rpc.edge.wiring.read_path import ReadParts
-from quorepo.rpc.features.web.cluster_page import ClusterPage
 from quorepo.rpc.features.web.compared_heads import ComparedHeads
 from quorepo.rpc.features.web.downloads import Downloads
 from quorepo.rpc.features.web.file_pages import FilePages
@@ -54,12 +52,6 @@ def wire_site(parts: ReadParts, site_routes: list[SiteRoute], relay: Handler | N
         metrics=base.metrics,
         advertise=config.advertise,
     )
-
-
-def cluster_routes(parts: ReadParts, health: HealthParts) -> list[SiteRoute]:
-    """Returns the route of the cluster's page, which only the edge serves."""
-    access = parts.access
-    return ClusterPage(health.activity, access.cookies, access.guard, health.health_watch).routes()
 
 
 def _repository_routes(parts: ReadParts) -> list[Route]:
