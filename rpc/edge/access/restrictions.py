@@ -8,6 +8,7 @@ which gains it refuses, prevents with a grant, or reports.
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 from collections.abc import Sequence
 from functools import partial
 
@@ -163,8 +164,7 @@ class Restrictions:
                 return  # the path is taken, or this is a retry and a grant may have been lifted
         rows, indexes = sorted(transfer.kept.items()), [0]
         try:
-            for start in range(0, len(rows), _WRITE_BATCH):
-                batch = rows[start : start + _WRITE_BATCH]
+            for batch in itertools.batched(rows, _WRITE_BATCH, strict=False):
                 indexes += await asyncio.gather(*(grant(*row) for row in batch))
             # The repository is in another Raft group, which a node may apply first.
             await self.access_changes.nodes_behind(max(indexes))

@@ -8,6 +8,7 @@ Readers could download a stored file, so the rules are asked before the first fi
 
 import asyncio
 import dataclasses
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from quorepo.cluster.state.machine.lookups.locks import uses_lfs
@@ -105,8 +106,7 @@ class CommittedFiles:
         wanted = [file for file, is_wanted in zip(files, verdicts, strict=True) if is_wanted]
         if wanted:
             await self._check_rules(view, ref, made)
-        for start in range(0, len(wanted), _COPIED_AT_ONCE):
-            some = wanted[start : start + _COPIED_AT_ONCE]
+        for some in itertools.batched(wanted, _COPIED_AT_ONCE, strict=False):
             for result in await asyncio.gather(*map(put, some), return_exceptions=True):
                 if result is not None:
                     raise result

@@ -8,6 +8,7 @@ packs before this process started, and those whose prune is due by time alone.
 
 import asyncio
 import functools
+import itertools
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Container, Iterator
@@ -93,8 +94,7 @@ class DueRepositories:
     async def recount_packs(self, repository_ids: Collection[str]) -> None:
         """Counts the packs of these repositories again, and updates the maintenance queues."""
         ids = list(repository_ids)
-        for start in range(0, len(ids), _PAGE):
-            page = ids[start : start + _PAGE]
+        for page in itertools.batched(ids, _PAGE, strict=False):
             uses = await self._read(functools.partial(pack_use_of, repository_ids=page))
             for repository_id in page:
                 self.to_merge.pop(repository_id, None)

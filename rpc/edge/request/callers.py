@@ -39,11 +39,8 @@ def current_caller() -> Caller:
 @contextlib.contextmanager
 def as_node() -> Iterator[None]:
     """Makes the node itself the caller of the block, and of the tasks that the block starts."""
-    token = task_caller.set(NODE_ITSELF)
-    try:
+    with task_caller.set(NODE_ITSELF):
         yield
-    finally:
-        task_caller.reset(token)
 
 
 def node_context() -> contextvars.Context:

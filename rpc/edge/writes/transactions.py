@@ -321,8 +321,7 @@ class Transactions:
         With `any_names`, it refuses only the names below push.land_prefix.
         """
         unusual: list[RefChange] = []
-        for start in range(0, len(changes), _CHECKED_AT_ONCE_MAX):
-            part = changes[start : start + _CHECKED_AT_ONCE_MAX]
+        for part in itertools.batched(changes, _CHECKED_AT_ONCE_MAX, strict=False):
             self._check_stored(part)
             if not any_names:
                 unusual += (c for c in part if c.new and check_new_name(c.name))
