@@ -213,7 +213,6 @@ class AdvertiseSection(Section):
         self,
         listen: ListenSection,
         http: HttpSection,
-        grpc: GrpcSection,
         metrics: MetricsSection,
         machine: str,
     ) -> AdvertiseSection:

@@ -113,11 +113,12 @@ class NodeConfig(Section):
     @model_validator(mode="after")
     def _parts_fit(self) -> NodeConfig:
         """Checks the settings that span sections, and completes the advertised addresses."""
-        listeners = (self.http, self.grpc, self.metrics)
-        check_listeners(self.listen, *listeners)
+        check_listeners(self.listen, self.http, self.grpc, self.metrics)
         self._check_client_certificates()
 
-        advertise = self.advertise.completed(self.listen, *listeners, self.default_host())
+        advertise = self.advertise.completed(
+            self.listen, self.http, self.metrics, self.default_host()
+        )
         object.__setattr__(self, "advertise", advertise)  # frozen for everyone else
         self.cluster.check_own_address(self.node.name, advertise.peer_address)
 

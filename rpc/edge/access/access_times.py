@@ -65,7 +65,6 @@ class _Search:
 
     def __init__(self, history: Connection, subjects: tuple[str, ...], resource: Resource) -> None:
         self._history = history
-        self._subjects = subjects
         self._account = subjects[0]
         self._resource = resource
         self._cut_ms = group_cut(history)[1]

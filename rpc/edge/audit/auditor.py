@@ -281,17 +281,6 @@ class Auditor:
             )
         )
 
-    def bundle_read(self, client: str, path: str) -> None:
-        """Records in the audit that a git bundle was downloaded through a signed URL, which names
-        no user.
-        """
-        path, repository_id = self.resource(path)
-        self.trail.public_reads.count(
-            Entry(
-                action="bundle", path=path, repository_id=repository_id, via="http", client=client
-            )
-        )
-
     def resource(self, asked: str) -> Resource:
         """Resolves the path that a client sent to a normalized path and a repository id, for an
         audit record. A text such as `team/../x` names nothing.

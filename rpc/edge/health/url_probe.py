@@ -35,8 +35,7 @@ _ANSWERS = (200, 401, 403, 429)  # a working proxy may refuse anonymous requests
 def is_behind_proxy(config: NodeConfig) -> bool:
     """Returns whether advertise.http_url differs from the URL of the node's own HTTP port."""
     unset = AdvertiseSection(host=config.advertise.host)
-    listeners = (config.http, config.grpc, config.metrics)
-    own = unset.completed(config.listen, *listeners, config.default_host())
+    own = unset.completed(config.listen, config.http, config.metrics, config.default_host())
     return config.advertise.http_url != own.http_url
 
 

@@ -33,7 +33,6 @@ def early_refusals(
     object_format: ObjectFormat,
     limits: StorageLimits,
     *,
-    deny_delete_current: bool = True,
     hidden_prefixes: tuple[bytes, ...] = (),
     is_copy: bool = False,
 ) -> dict[int, str]:
@@ -55,7 +54,7 @@ def early_refusals(
             reason = HIDDEN_REF
         if reason is None and is_new and not is_copy:
             reason = check_clonable_name(change.name)
-        if reason is None and change.new is None and deny_delete_current and change.name == head:
+        if reason is None and change.new is None and change.name == head:
             reason = DELETE_CURRENT if change.name in refs else None
         if reason is None:
             reason = _stale(change, refs, object_format)
