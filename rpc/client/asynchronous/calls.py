@@ -6,6 +6,7 @@ what the session learns from an answer.
 
 import asyncio
 import contextlib
+import hashlib
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable
 from typing import Any
@@ -15,7 +16,7 @@ from google.protobuf.message import Message
 from quorepo.rpc.client import requests
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.attempts import Attempts, outcome_unknown
-from quorepo.rpc.client.errors import ApiError, InvalidArgument, Unavailable
+from quorepo.rpc.client.errors import ApiError, CutStream, InvalidArgument, Unavailable
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.new_options import explaining_refusal
 from quorepo.rpc.client.session import Session
@@ -133,6 +134,25 @@ class Calls:
             if (error.reason, error.conclusion) != ("TRANSPORT", "unknown"):
                 raise
             raise outcome_unknown(error, error.request_id, repeatable=method.repeatable) from error
+
+    async def download(
+        self, request: Message, what: str, consistency: Consistency | None
+    ) -> AsyncGenerator[bytes]:
+        """Yields the chunks of a streaming call that ends with their SHA-256.
+
+        Raises CutStream, which names `what`, if they arrived damaged or incomplete.
+        """
+        digest = hashlib.sha256()
+        expected_digest: bytes | None = None
+        async for message in self.stream(request, consistency=consistency):
+            part = message.WhichOneof("part")
+            if part == "chunk":
+                digest.update(message.chunk)
+                yield message.chunk
+            elif part == "trailer":
+                expected_digest = message.trailer.sha256
+        if expected_digest != digest.digest():
+            raise CutStream(f"{what} arrived damaged or incomplete", reason="CUT_STREAM")
 
     async def exchange(
         self,
