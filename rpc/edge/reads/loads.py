@@ -10,7 +10,6 @@ renewed.
 import asyncio
 import contextlib
 import dataclasses
-import logging
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator
@@ -29,8 +28,6 @@ from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import AbsentPack, DamagedPack, Unavailable
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.shares import Slots
-
-log = logging.getLogger(__name__)
 
 IN_USE = "a request is reading it"
 _POLL_S = 0.5  # whether a renewal is due, or a tier was enabled

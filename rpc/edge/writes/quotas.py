@@ -7,7 +7,6 @@ one node cannot overshoot together; see docs/rules.md for those through several 
 import asyncio
 import collections
 import dataclasses
-import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from sqlite3 import Connection
 from typing import Any, NamedTuple
@@ -36,9 +35,6 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.processes.tasks import shielded
 from quorepo.v1 import rule_pb2
-
-log = logging.getLogger(__name__)
-
 
 _FOLLOW_INTERVAL_S = 30.0
 
