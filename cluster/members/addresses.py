@@ -9,11 +9,11 @@ and the search for a node that is already there.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Protocol
 
 import grpc
 
-from quorepo.cluster.peer.clients import PeerAddress
+from quorepo.cluster.peer.clients import PeerAddress, PeerClients
+from quorepo.cluster.peer.raft_transport import PeerTransport
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import log_pb2, peer_pb2
@@ -28,25 +28,9 @@ _CALL_TIMEOUT_S = 5.0
 _CHANGE_TIMEOUT_S = 5.0
 
 
-class _Calls(Protocol):
-    def rejoin(
-        self, peer: PeerAddress, request: peer_pb2.RejoinRequest, timeout_s: float
-    ) -> Awaitable[peer_pb2.RejoinResponse]: ...
-
-
-class _Finder(Protocol):
-    def identify(
-        self, peer: PeerAddress, request: peer_pb2.IdentifyRequest, timeout_s: float
-    ) -> Awaitable[peer_pb2.IdentifyResponse]: ...
-
-
-class _Links(Protocol):
-    def unreached(self) -> Collection[str]: ...
-
-    def set_address(self, replica_id: str, address: str) -> None: ...
-
-
-async def find_moved_members(links: _Links, calls: _Finder, places: Sequence[PeerAddress]) -> None:
+async def find_moved_members(
+    links: PeerTransport, calls: PeerClients, places: Sequence[PeerAddress]
+) -> None:
     """Polls the configured addresses (`places`) for unreachable members forever, and redirects
     their connections when it finds one.
     """
@@ -65,9 +49,9 @@ async def find_moved_members(links: _Links, calls: _Finder, places: Sequence[Pee
 
 
 async def announce_to_configured_peers(
-    links: _Links,
+    links: PeerTransport,
     members: Callable[[], Collection[PeerAddress]],
-    calls: _Finder,
+    calls: PeerClients,
     places: Sequence[PeerAddress],
     own_address: str,
 ) -> None:
@@ -144,7 +128,7 @@ async def move_replica(host: RaftHost, groups: Sequence[int], replica_id: str, a
 async def announce_address(
     host: RaftHost,
     groups: Sequence[int],
-    calls: _Calls,
+    calls: PeerClients,
     me: log_pb2.Replica,
     boot: peer_pb2.BootRecord | None = None,
     interval_s: float = _INTERVAL_S,

@@ -28,7 +28,6 @@ import logging
 import uuid
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
 
 import grpc
 
@@ -39,7 +38,7 @@ from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, ClusterReco
 from quorepo.cluster.members.membership_steps import replica_of
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.authority import read_bootstrap_secret
-from quorepo.cluster.peer.clients import PeerAddress, is_of_another_ca
+from quorepo.cluster.peer.clients import PeerAddress, PeerClients, is_of_another_ca
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import write_durably
@@ -62,22 +61,6 @@ SHARE_ONE_INIT = (
     "been a member: stop the node, copy the chosen one's secrets/ over its own, delete its "
     "tls/, and start it again"
 )
-
-
-class PeerCalls(Protocol):
-    """The calls to peers that cluster formation needs. cluster/peer/clients.py makes them."""
-
-    async def identify(
-        self, peer: PeerAddress, request: peer_pb2.IdentifyRequest, timeout_s: float
-    ) -> peer_pb2.IdentifyResponse:
-        """Asks a peer for its name, replica id and cluster."""
-        ...
-
-    async def rejoin(
-        self, peer: PeerAddress, request: peer_pb2.RejoinRequest, timeout_s: float
-    ) -> peer_pb2.RejoinResponse:
-        """Asks a member to admit this node again as a new replica, after the loss of its disk."""
-        ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +101,7 @@ class Formation:
     identity: NodeIdentity
     data_dir: Path
     plan: FormationPlan
-    calls: PeerCalls
+    calls: PeerClients
 
     def __post_init__(self) -> None:
         self.phase = NodePhase.FORMING

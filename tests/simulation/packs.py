@@ -124,7 +124,7 @@ class PackFiles:
         return self.apply._actions[group]
 
     def pack_stored(self, size_bytes: int) -> None:
-        """ApplyObserver: a pack came in its entry."""
+        """In place of the metrics: a pack came in its entry."""
         self._node.settle_files_later()
 
     def sync(self) -> None:

@@ -83,7 +83,7 @@ class _Replica(SweptReplica):
         self.durable_bytes = self.store.wal_bytes()
 
     def pack_stored(self, size_bytes: int) -> None:
-        """ApplyObserver."""
+        """In place of the metrics."""
 
     def end(self, *, power: bool) -> None:
         state = self.store.path.read_bytes()
