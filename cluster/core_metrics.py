@@ -309,10 +309,6 @@ class ClusterMetrics:
         self.replacement_checks.labels(outcome).inc()
         self.replacement_check_seconds.inc(seconds)
 
-    def journal_synced(self, seconds: float) -> None:
-        """Records the duration of one fsync of the Raft journal."""
-        self.journal_fsync_seconds.observe(seconds)
-
     def failed(self, kind: str) -> None:
         """Counts a failed request; `kind` is `QuorepoError.reason`, never free text."""
         self.request_errors.labels(kind).inc()

@@ -91,7 +91,7 @@ async def open_disk(
             stores[group] = await asyncio.to_thread(StateStore.open, layout)
 
     loop = asyncio.get_running_loop()
-    journal = Journal.open(data_dir / "journal", on_sync=metrics.journal_synced)
+    journal = Journal.open(data_dir / "journal", on_sync=metrics.journal_fsync_seconds.observe)
     stack.callback(journal.close)
     for folder in (layouts[groups[0]].state_dir, data_dir / "journal"):
         _make_private(folder)

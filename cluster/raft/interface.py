@@ -161,11 +161,6 @@ class ApplySink(Protocol):
         calls `RaftHost.applied(group, up_to_index, results)`.
         """
 
-    def backlog(self, group: int) -> int:
-        """Returns the number of queued entries not yet applied; above `apply_backlog_max`, the host
-        submits no more.
-        """
-
 
 class PackGate(Protocol):
     """Lets a replica append an entry only once it durably holds the packs that the entry adds."""

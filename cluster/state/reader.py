@@ -25,7 +25,6 @@ from quorepo.cluster.state.database import (
 from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.lookups.by_key import (
     LIVE,
-    REPOSITORY_COLUMNS,
     applied_index_in,
     changes_in,
     packs_in,
@@ -58,7 +57,6 @@ from quorepo.cluster.state.rows import (
     RepositoryChanges,
     RepositoryRow,
     RepositorySnapshot,
-    repository_row,
 )
 from quorepo.cluster.state.sums.checks import check_applied, check_head
 from quorepo.cluster.state.sums.connection import (
@@ -109,16 +107,6 @@ class StateReader:
         """Returns the repository's row, also of a deleted one; None for an unknown id."""
         with self._reading() as (_, connection):
             return repository_in(connection, repository_id)
-
-    def repositories(self, after: str = "", limit: int = 1000) -> list[RepositoryRow]:
-        """Returns a page of the repositories by id, including deleted ones."""
-        with self._reading() as (_, connection):
-            rows = connection.execute(
-                f"SELECT {REPOSITORY_COLUMNS} FROM repositories WHERE repository_id > ?"  # noqa: S608
-                " ORDER BY repository_id LIMIT ?",
-                (after, limit),
-            ).fetchall()
-        return [repository_row(row) for row in rows]
 
     def refs(
         self,

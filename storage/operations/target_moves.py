@@ -44,7 +44,7 @@ class TargetMoves:
     def __init__(
         self, history: History, start: bytes, onto: bytes, changes: Iterable[Change]
     ) -> None:
-        self._history, self._start, self._onto = history, start, onto
+        self._history, self._onto = history, onto
         self._budget = RenameBudget()
         self._diff = functools.lru_cache(2)(functools.partial(changed_paths, history))
         self.versions: dict[bytes, set[bytes | None]] = defaultdict(set)  # that the changes make

@@ -16,14 +16,12 @@ import os
 import re
 import sys
 import time
-from typing import Any, Literal, TextIO, get_args
+from typing import Any, Literal, TextIO
 
 from quorepo.storage.processes.pipes import unread_bytes
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
-LEVELS: tuple[LogLevel, ...] = get_args(LogLevel)
-FORMATS: tuple[LogFormat, ...] = get_args(LogFormat)
 
 RELAY_VARIABLE = "QUOREPO_LOG_RELAY"  # the `stream_id` of the supervisor's pipe, a space, its size
 DROPPED_MARK = "\0dropped "  # begins a line that tells the relay how many lines a child dropped

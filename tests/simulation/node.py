@@ -305,9 +305,6 @@ class Node(Ledger):
         self._queues[group].extend(entries)
         self._apply_later(group)
 
-    def backlog(self, group: int) -> int:
-        return len(self._queues[group])
-
     def resume(self) -> None:
         self.apply_stalled = False
         if self.host is not None:

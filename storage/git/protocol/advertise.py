@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal
 
-from quorepo.storage.git.protocol import advertise as capabilities
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
 from quorepo.storage.git.protocol.ref_table import ListingFormat, RefTable
 from quorepo.storage.objectformat import ObjectFormat
@@ -109,13 +108,13 @@ def advertise_upload_pack_v0(view: RefsView, version: int = 0) -> bytes:
     first = None if head_oid is None else _ref_line(head_oid, b"HEAD")
     # git names the target of HEAD only where HEAD resolves; v2 has `unborn` for the rest.
     symbolic_head = view.head if view.detached_head is None and head_oid is not None else None
-    words = capabilities.upload_pack_capabilities(view.object_format, symbolic_head)
+    words = upload_pack_capabilities(view.object_format, symbolic_head)
     return _advertisement(view, first, ListingFormat.V0, words, version)
 
 
 def advertise_receive_pack(view: RefsView, version: int = 0) -> bytes:
     """Returns the advertisement that a push sees: refs without HEAD and without peeled values."""
-    words = capabilities.receive_pack_capabilities(view.object_format)
+    words = receive_pack_capabilities(view.object_format)
     return _advertisement(view, None, ListingFormat.PLAIN, words, version)
 
 
@@ -136,7 +135,7 @@ def advertise_new_repository(version: int = 0, client: PushClient = "any") -> by
     if client == "any":
         return advertise_receive_pack(view, version)
     # The first format is that of the zero id in the first line (gitprotocol-capabilities).
-    words = capabilities.receive_pack_capabilities(ObjectFormat.SHA1, ObjectFormat.SHA256)
+    words = receive_pack_capabilities(ObjectFormat.SHA1, ObjectFormat.SHA256)
     # In a SHA-256 repository old git ends at `capabilities^{}` with the zero id of SHA-1. `.have`
     # it passes over, as every version does with objects that it lacks.
     first = _ref_line(ObjectFormat.SHA1.zero, b".have") if client == "old git" else None
@@ -145,7 +144,7 @@ def advertise_new_repository(version: int = 0, client: PushClient = "any") -> by
 
 def advertise_capabilities_v2(object_format: ObjectFormat, *, bundle_uri: bool = False) -> bytes:
     """Returns the capability advertisement of protocol v2, flush included."""
-    words = capabilities.capabilities_v2(object_format, bundle_uri=bundle_uri)
+    words = capabilities_v2(object_format, bundle_uri=bundle_uri)
     lines = [b"version 2", *words]
     return b"".join(encode(line + b"\n") for line in lines) + FLUSH
 

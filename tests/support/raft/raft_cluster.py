@@ -109,9 +109,6 @@ class Node:
         self.queues[group].extend(entries)
         self.cluster.after(self.cluster.rng.uniform(0, 0.005), lambda: self.apply(group))
 
-    def backlog(self, group: int) -> int:
-        return len(self.queues[group])
-
     def apply(self, group: int) -> None:
         """The apply thread's turn."""
         queue = self.queues.get(group)

@@ -60,7 +60,7 @@ def test_pause_waits_for_the_running_batch_and_drops_queued_entries(
 
     monkeypatch.setattr(apply._wake, "wait", wait_for_the_batch)
     apply.pause(GROUP)
-    applied_when_paused, queued = list(store.applied), apply.backlog(GROUP)
+    applied_when_paused, queued = list(store.applied), len(apply._queues[GROUP])
     store.may_end.set()
     apply.stop()
     assert applied_when_paused == store.applied == [log.entries[0].index]

@@ -208,9 +208,6 @@ class OneReplica:
     def submit(self, group: int, entries: Sequence[Entry]) -> None:
         self._pool.submit(self._apply, group, entries)
 
-    def backlog(self, group: int) -> int:
-        return 0
-
     def _apply(self, group: int, entries: Sequence[Entry]) -> None:
         self.applied[group] = entries[-1].index
         results = {entry.index: entry.data for entry in entries}

@@ -64,7 +64,7 @@ def test_recorded_events_appear_in_the_metrics() -> None:
     push = log_pb2.Result(transaction={})
     shared = log_pb2.Result(shared_entry={"results": [push] * 3})
     metrics.applied(1, [None, None, log_pb2.Result(done={}), push, shared], 0.001)
-    metrics.journal_synced(0.002)
+    metrics.journal_fsync_seconds.observe(0.002)
     metrics.failed("UNAVAILABLE")
     metrics.peer("n2").bytes_sent.inc(10)
     text = text_of(metrics)

@@ -202,9 +202,6 @@ class Engine:
         self.entries += entries
         self.host.applied(group, entries[-1].index, {})
 
-    def backlog(self, group: int) -> int:
-        return 0
-
     def has(self, group: int, digest: bytes, repository_id: str = "") -> bool:
         return True
 

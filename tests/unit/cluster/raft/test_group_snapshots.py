@@ -21,9 +21,6 @@ class Recorder:
     def submit(self, group: int, entries: Sequence[Entry]) -> None:
         self.indexes += [entry.index for entry in entries]
 
-    def backlog(self, group: int) -> int:
-        return 0
-
 
 def follower_that_switches(cluster: Cluster) -> tuple[Node, Node]:
     """The leader, and a follower that has begun to put a later snapshot into force."""

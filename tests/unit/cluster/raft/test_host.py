@@ -86,9 +86,6 @@ class ThreadNode:
         self.state[group].extend(entries)
         self.host.applied(group, entries[-1].index, {entry.index: entry.data for entry in entries})
 
-    def backlog(self, group: int) -> int:
-        return 0
-
     def missing(self, group: int, data: bytes) -> Sequence[PackNeed]:
         return ()
 

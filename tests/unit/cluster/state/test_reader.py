@@ -166,15 +166,6 @@ def test_ref_listing_honors_prefix_after_and_limit(writer: Writer, reader: State
     assert listed(limit=0) == []
 
 
-def test_repositories_are_listed_in_pages_by_id(writer: Writer, reader: StateReader) -> None:
-    for repository_id in ("a", "b", "c"):
-        writer.apply(transaction(update(MAIN, 1), repository_id=repository_id))
-    writer.apply(log_pb2.DeleteRepository(repository_id="b"))
-    rows = reader.repositories(limit=2)
-    assert [(row.repository_id, row.deleted) for row in rows] == [("a", False), ("b", True)]
-    assert [row.repository_id for row in reader.repositories(after="b")] == ["c"]
-
-
 def test_stored_results_are_found_by_request_id(writer: Writer, reader: StateReader) -> None:
     writer.apply(transaction(update(MAIN, 1)), request=7)
     found = reader.result_of(request_id(7))
