@@ -10,7 +10,7 @@ import secrets
 from pathlib import Path
 
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.disk.checked_json import decode_checked, encode_checked
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked, refuse_newer_format
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
@@ -81,13 +81,7 @@ def last_boot(data_dir: Path, replica_id: str) -> Boot | None:
         boot = Boot(int(stored["counter"]), nonces[-1], tuple(nonces[:-1]))
     except (ValueError, KeyError, TypeError, IndexError) as error:
         raise _refused(path, f"is damaged ({error})") from error
-    if version > FORMAT_VERSION:
-        raise FatalError(
-            f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}",
-            unchanged=True,
-            next_step="start the newer quorepo again",
-            exit_code=FatalError.EXIT_CONFIG,
-        )
+    refuse_newer_format(path, version, FORMAT_VERSION)
     if owner != replica_id:
         raise _refused(path, f"belongs to replica {owner!r}, node.json to {replica_id!r}")
     return boot

@@ -23,7 +23,7 @@ from pathlib import Path
 from dulwich.repo import Repo
 
 from quorepo.cluster.disk.pending import PendingChange, describe, revocations_first
-from quorepo.cluster.disk.stopped_disk import StoppedDisk, locking_data_dir
+from quorepo.cluster.disk.stopped_disk import StoppedDisk, locking_data_dir, noting_unread
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.database import finding_damage
 from quorepo.cluster.state.machine import repositories
@@ -131,14 +131,12 @@ def _state_or_files(
     """Returns a group's state. If that is unreadable, it copies the packs and LFS files to
     `unnamed` as they are, and returns None.
     """
-    try:
+    unread: list[OSError] = []
+    with noting_unread(unread):
         if (state := disk.state(layout.group)) is None:
             disk.faults.append(f"the disk has no state of group {layout.group}")
         return state
-    except OSError as error:
-        if error.errno in NO_SPACE or isinstance(error, PermissionError):
-            raise
-        disk.faults.append(f"all refs are missing, and {unnamed} has only the files: {error}")
+    disk.faults.append(f"all refs are missing, and {unnamed} has only the files: {unread[0]}")
 
     for source, copy in (layout.repositories, unnamed), (layout.lfs, unnamed / "lfs"):
         try:

@@ -16,7 +16,12 @@ from google.protobuf.message import DecodeError
 
 from quorepo.cluster.disk.boots import Boot, begin_boot
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk.checked_json import decode_checked, encode_checked, has_checksum
+from quorepo.storage.disk.checked_json import (
+    decode_checked,
+    encode_checked,
+    has_checksum,
+    refuse_newer_format,
+)
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.disk.presence import exists, is_dir
 from quorepo.storage.empty_disk_advice import advice_to_empty
@@ -95,14 +100,7 @@ class NodeIdentity:
                 f"{advice_to_empty(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             ) from error
-        if version > FORMAT_VERSION:
-            raise FatalError(
-                f"{data_dir} has format version {version}, this program knows up to "
-                f"{FORMAT_VERSION}",
-                unchanged=True,
-                next_step="start the newer quorepo again",
-                exit_code=FatalError.EXIT_CONFIG,
-            )
+        refuse_newer_format(data_dir, version, FORMAT_VERSION)
         if identity.node != node:
             raise FatalError(
                 f"{data_dir} belongs to node {identity.node!r}, but the configuration says "

@@ -69,20 +69,21 @@ def copy_without_packs(data_dir: Path, groups: Sequence[int], target: Path) -> l
         (copied := target / path.relative_to(data_dir)).parent.mkdir(parents=True, exist_ok=True)
         _copy_readable(path, copied, skips_bad_blocks=skips_bad_blocks)
 
-    with _noting_unread(unread):
+    with noting_unread(unread):
         for path in matching(data_dir / "journal", "*.segment"):
             copy(path, skips_bad_blocks=False)
 
     for group, pattern in itertools.product(groups, _STATE_FILES):
-        with _noting_unread(unread):
+        with noting_unread(unread):
             for path in matching(GroupLayout(data_dir, group).state_dir, pattern):
-                with _noting_unread(unread):
+                with noting_unread(unread):
                     copy(path, skips_bad_blocks=True)
     return list({str(error): error for error in unread}.values())
 
 
 @contextlib.contextmanager
-def _noting_unread(errors: list[OSError]) -> Iterator[None]:
+def noting_unread(errors: list[OSError]) -> Iterator[None]:
+    """Adds the block's OSError to `errors`, but raises a full disk or a missing permission."""
     try:
         yield
     except OSError as error:

@@ -1,15 +1,13 @@
 """Waits until this node belongs to a cluster, and builds the command that registers it."""
 
 import asyncio
-import secrets
-import time
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import FormationPlan
+from quorepo.cluster.proposals import new_command
 from quorepo.cluster.state.levels import Registration, Wait
-from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.internal.v1 import log_pb2, peer_pb2
 
 
@@ -66,11 +64,8 @@ def registration(
     identity: NodeIdentity, peer_address: str, reached: NodeDetails, wait: Wait
 ) -> log_pb2.Command:
     """Builds the command that registers this node. Its request id is new, so the latest wins."""
-    return log_pb2.Command(
-        version=COMMAND_VERSION,
-        request_id=secrets.token_bytes(16),
-        first_seen_ms=time.time_ns() // 1_000_000,
-        actor=f"node:{identity.node}",
+    return new_command(
+        f"node:{identity.node}",
         register_node=log_pb2.RegisterNode(
             name=identity.node,
             replica_id=identity.replica_id,

@@ -29,6 +29,7 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.errors import FatalError, QuorepoError, StorageFull, Unavailable
 from quorepo.storage.processes.logs import LoggedRequest, fields, set_logged_request
+from quorepo.storage.processes.tasks import cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -263,7 +264,4 @@ class StagedPackGate:
 
     async def close(self) -> None:
         """Cancels the running fetches and checks; the sweep later deletes their partial files."""
-        tasks = list(self._running.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._running.values())

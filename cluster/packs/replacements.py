@@ -45,7 +45,7 @@ from quorepo.storage.maintenance.maintenance_plan import SHORT, PackSize
 from quorepo.storage.maintenance.replacement import NewPack
 from quorepo.storage.packs.pack_set import PackSetDescription, describe
 from quorepo.storage.processes.logs import fields
-from quorepo.storage.processes.tasks import log_failure, shielded
+from quorepo.storage.processes.tasks import cancel_and_wait, log_failure, shielded
 from quorepo.storage.workers.reused_worker import ReusedWorker
 from quorepo.storage.workers.worker_pool import WorkerPool
 
@@ -142,10 +142,7 @@ class ReplacementChecks:
         """Cancels the running checks of merged or pruned packs, and closes the connections to the
         state.
         """
-        tasks = list(self._running.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._running.values())
         await self._short_checks.close()
         await self._short_merges.close()
         for reader in self._readers.values():

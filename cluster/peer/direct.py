@@ -26,6 +26,7 @@ from quorepo.cluster.peer.sockets import connect, listening_sockets
 from quorepo.storage.errors import FatalError
 from quorepo.storage.processes.linux_constants import TCP_USER_TIMEOUT
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import cancel_and_wait
 from quorepo.storage.tls_errors import IsolatedSocket
 
 log = logging.getLogger(__name__)
@@ -115,9 +116,7 @@ class DirectConnections:
 
     async def close(self) -> None:
         """Stops listening for the peers' direct TLS connections."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         for listening in self._listening:
             listening.close()
         self._listening = []

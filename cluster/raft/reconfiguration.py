@@ -8,7 +8,7 @@ import dataclasses
 
 from google.protobuf.message import DecodeError
 
-from quorepo.cluster.raft.configuration import why_change_is_unsafe
+from quorepo.cluster.raft.configuration import voters_of, why_change_is_unsafe
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.entries import decode_configuration, is_configuration
 from quorepo.cluster.raft.replication import Replication
@@ -151,7 +151,7 @@ class Membership:
         self, current: log_pb2.Configuration, proposed: log_pb2.Configuration
     ) -> str:
         engine = self._engine
-        voting = {replica.replica_id for replica in current.replicas if replica.votes}
+        voting = voters_of(current)
         for replica in proposed.replicas:
             if not replica.votes or replica.replica_id in voting:
                 continue

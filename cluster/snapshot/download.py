@@ -46,6 +46,7 @@ from quorepo.storage.errors import (
     StorageFull,
 )
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -290,8 +291,7 @@ class SnapshotDownload:
         try:
             yield
         finally:
-            notifier.cancel()
-            await asyncio.gather(notifier, return_exceptions=True)
+            await cancel_and_wait(notifier)
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await self._loop.run_in_executor(None, function, *arguments)
@@ -303,9 +303,7 @@ async def _run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
     try:
         await asyncio.gather(*workers)
     finally:
-        for worker in workers:
-            worker.cancel()
-        await asyncio.gather(*workers, return_exceptions=True)
+        await cancel_and_wait(*workers)
 
 
 def _batches(packs: Iterable[PackLocation]) -> Iterator[list[PackLocation]]:

@@ -38,6 +38,7 @@ from quorepo.storage.errors import QuorepoError, StorageFull, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import cancel_and_wait
 from quorepo.storage.workers.shares import Slots
 
 log = logging.getLogger(__name__)
@@ -207,10 +208,7 @@ class Loader:
 
     async def close(self) -> None:
         """Cancels the running downloads, and the repairs of the tier's copies."""
-        tasks = [*(task for _, task in self._running.values()), *self._healing]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*(task for _, task in self._running.values()), *self._healing)
 
     async def _lease(self, load: _Load) -> core_pb2.LoadResponse:
         disk, generation = self._disk, self._disk.generation

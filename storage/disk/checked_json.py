@@ -6,7 +6,10 @@ Releases before 0.12.0 wrote these files without it, so such a file is accepted.
 import json
 import zlib
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
+
+from quorepo.storage.errors import FatalError
 
 _MEMBER = "crc32"
 
@@ -26,6 +29,17 @@ def decode_checked(content: bytes) -> dict[str, Any]:
     if _MEMBER in document and document.pop(_MEMBER) != _checksum(document):
         raise ValueError("its checksum is wrong")
     return document
+
+
+def refuse_newer_format(path: Path, version: int, known: int) -> None:
+    """Raises FatalError (EXIT_CONFIG) if a newer program has written `path`."""
+    if version > known:
+        raise FatalError(
+            f"{path} has format version {version}, this program knows up to {known}",
+            unchanged=True,
+            next_step="start the newer quorepo again",
+            exit_code=FatalError.EXIT_CONFIG,
+        )
 
 
 def has_checksum(content: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""Awaits an asyncio task that may outlive all its callers, and logs its failure."""
+"""Awaits and cancels asyncio tasks that may outlive all their callers, and logs their failures."""
 
 import asyncio
 import logging
@@ -26,6 +26,13 @@ async def shielded[T](work: Awaitable[T]) -> T:
             task.exception()  # both ended together; asyncio would log it as never retrieved
         raise
     return task.result()
+
+
+async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
+    """Cancels the tasks, and waits until all have ended. Their results and errors are dropped."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def log_failure(task: asyncio.Future[Any], name: str) -> None:
