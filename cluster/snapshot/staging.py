@@ -51,7 +51,6 @@ from quorepo.storage.failpoints import failpoint
 # The format of the manifest and of the files that it describes; a newer format is refused.
 FORMAT_VERSION = 1
 
-_HASH_BYTES = 1024 * 1024
 _BUSY_TIMEOUT_S = 5.0
 
 
@@ -126,12 +125,9 @@ class StagedSnapshot:
         """
         if self.complete:
             return
-        digest = hashlib.sha256()
-        size = 0
         with open(self._part, "rb") as file:
-            while block := file.read(_HASH_BYTES):
-                digest.update(block)
-                size += len(block)
+            digest = hashlib.file_digest(file, "sha256")
+            size = file.tell()
         manifest = self.manifest
         if size != manifest.database_bytes or digest.digest() != manifest.database_digest:
             self.discard()

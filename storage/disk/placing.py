@@ -49,8 +49,8 @@ def place_packs(layout: GroupLayout, repositories: Iterable[RepositoryPacks]) ->
     The packs' contents must be durable. The caller then retires the deleted repositories that are
     outside retired/, and their removed packs. Raises PackFileMissing, CopyFailed.
     """
-    placer, rest = _Placer(layout), iter(repositories)
-    while page := list(itertools.islice(rest, _PAGE_REPOSITORIES)):
+    placer = _Placer(layout)
+    for page in itertools.batched(repositories, _PAGE_REPOSITORIES, strict=False):
         placer.place(page)
         failpoint("layout.promote.before_dir_fsync")
         # Also when nothing moved: an earlier attempt may have died before its sync.

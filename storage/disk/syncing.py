@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from itertools import islice
+from itertools import batched
 from pathlib import Path
 
 _WIDTH = 16  # concurrent syncs of one call
@@ -126,8 +126,7 @@ def _fsync_many(descriptors: Sequence[int]) -> None:
 
 def fsync_paths(paths: Iterable[Path | str], *, missing_ok: bool = False) -> None:
     """Makes any number of files and folders durable, with a bounded number of descriptors."""
-    left = iter(paths)
-    while batch := list(islice(left, _OPEN_MAX)):
+    for batch in batched(paths, _OPEN_MAX, strict=False):
         descriptors: list[int] = []
         try:
             for path in batch:
@@ -161,10 +160,10 @@ def fsync_dirs(*folders: Path) -> None:
     if sys.platform == "win32":  # it cannot open a folder
         return
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-    for start in range(0, len(folders), _OPEN_MAX):
+    for batch in batched(folders, _OPEN_MAX, strict=False):
         descriptors: list[int] = []
         try:
-            descriptors.extend(os.open(one, flags) for one in folders[start : start + _OPEN_MAX])
+            descriptors.extend(os.open(one, flags) for one in batch)
             fsync_together(descriptors)
         finally:
             for descriptor in descriptors:

@@ -44,8 +44,7 @@ def outside_tier(
     connection: Connection, locations: Iterable[PackLocation]
 ) -> Iterator[PackLocation]:
     """Yields the locations whose file has no copy in the tier, and so must be on the disk."""
-    rest = iter(locations)
-    while page := list(itertools.islice(rest, _PAGE_FILES)):
+    for page in itertools.batched(locations, _PAGE_FILES, strict=False):
         stored = {file.digest for file in stored_among(connection, {one.digest for one in page})}
         yield from (location for location in page if location.digest not in stored)
 

@@ -7,6 +7,7 @@ Their cost grows with the distance from the present, not with the repository's a
 """
 
 import contextlib
+import itertools
 from collections.abc import Generator, Sequence
 from sqlite3 import Connection
 from typing import Any
@@ -79,8 +80,7 @@ def tips_since_prune(
         (repository_id,),
     ).fetchone() or (0,)
     found: set[bytes] = set()
-    for start in range(0, len(oids), _BATCH_OIDS):
-        some = oids[start : start + _BATCH_OIDS]
+    for some in itertools.batched(oids, _BATCH_OIDS, strict=False):
         rows = connection.execute(
             "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"  # noqa: S608
             f" AND old_oid IN ({', '.join('?' * len(some))})",

@@ -3,6 +3,7 @@
 Reads only; used on copies of a state as well as on the state in force.
 """
 
+import itertools
 import json
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
@@ -257,8 +258,7 @@ def check_removals(connection: sqlite3.Connection, digests: Sequence[bytes]) -> 
     scanned = {row[:3] for row in connection.execute(query, (names,))}
 
     indexed: set[tuple[str, bytes, int]] = set()
-    for start in range(0, len(digests), _PAGE_PACKS):
-        some = digests[start : start + _PAGE_PACKS]
+    for some in itertools.batched(digests, _PAGE_PACKS, strict=False):
         marks = ", ".join("?" * len(some))
         indexed.update(
             connection.execute(f"{keys} FROM removed_packs WHERE digest IN ({marks})", some)
