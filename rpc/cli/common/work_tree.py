@@ -6,10 +6,10 @@ node would garble that text when it comes back, because it decodes each content 
 
 import contextlib
 import dataclasses
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from quorepo.errors import InvalidArgument, NotFound
+from quorepo.errors import InvalidArgument, NotFound, Unavailable
 from quorepo.rpc.client.codecs import to_bytes
 from quorepo.rpc.client.content_codecs import blob_oid
 from quorepo.storage.git.objects.tree_modes import LINK
@@ -17,7 +17,9 @@ from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 
 if TYPE_CHECKING:
     from quorepo import Client
-    from quorepo.types import FileAction, TreeEntry
+    from quorepo.types import BatchBlob, FileAction, TreeEntry
+
+_READS_MAX = 5
 
 
 def checked_out(
@@ -25,22 +27,27 @@ def checked_out(
 ) -> tuple[TreeEntry, bool]:
     """Returns a file's entry, and whether a checkout replaces its blob with an LFS file.
 
-    A pointer outside `filter=lfs` stays text. Raises NotFound, or InvalidArgument for a folder.
+    A pointer outside `filter=lfs` stays text. Raises NotFound, InvalidArgument for a folder, or
+    Unavailable if pushes keep changing the file.
     """
-    entry = client.commits.entry(repository, path, revision)
-    wanted = [blob_oid(entry)]
-    (small,) = client.blobs.batch(repository, wanted, revision, blob_bytes_max=POINTER_BYTES[-1])
-    if entry.mode == LINK or not parse_pointer(small.data or b""):
-        return entry, False
+    for _ in range(_READS_MAX):
+        entry = client.commits.entry(repository, path, revision)
+        (small,) = client.blobs.batch(
+            repository, [blob_oid(entry)], revision, blob_bytes_max=POINTER_BYTES[-1]
+        )
+        if entry.mode == LINK or not parse_pointer(small.data or b""):
+            return entry, False
 
-    from quorepo.storage.history.files.attributes import Attributes  # takes long to load
+        from quorepo.storage.history.files.attributes import Attributes  # takes long to load
 
-    names = list(_attribute_files(entry.path))
-    again, *blobs = client.blobs.batch(repository, [entry.path, *names], revision)
-    if again.oid != entry.oid:  # the branch has moved, so these attributes may not be the file's
-        return checked_out(client, repository, path, revision)
-    files = {name: blob.data or b"" for name, blob in zip(names, blobs, strict=True)}
-    return entry, Attributes.of_files(files).of(entry.path).get(b"filter") == b"lfs"
+        names = list(_attribute_files(entry.path))
+        again, *blobs = client.blobs.batch(repository, [entry.path, *names], revision)
+        if again.oid == entry.oid:  # else the branch has moved, and the attributes may not apply
+            attributes = Attributes.of_files(_contents(names, blobs))
+            return entry, attributes.of(entry.path).get(b"filter") == b"lfs"
+
+    message = f"{path!r} keeps changing; try again, or name a commit"
+    raise Unavailable(message, reason="UNAVAILABLE", code="UNAVAILABLE")
 
 
 def in_work_tree_encoding(
@@ -94,9 +101,13 @@ def _first_existing(
     """Reads files at the first of `revisions` that exists; an empty repository has none."""
     for revision in revisions:
         with contextlib.suppress(NotFound, InvalidArgument):  # the commit names a bad path
-            blobs = client.blobs.batch(repository, paths, revision)
-            return {path: blob.data or b"" for path, blob in zip(paths, blobs, strict=True)}
+            return _contents(paths, client.blobs.batch(repository, paths, revision))
     return {}
+
+
+def _contents(paths: Sequence[bytes], blobs: Iterable[BatchBlob]) -> dict[bytes, bytes]:
+    """Returns each path's content; that of a missing file is empty."""
+    return {path: blob.data or b"" for path, blob in zip(paths, blobs, strict=True)}
 
 
 def _as_text(content: bytes) -> str:

@@ -20,6 +20,7 @@ from support.load.operators import ADA
 
 from quorepo import errors
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED
+from quorepo.rpc.cli.common.work_tree import checked_out
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.types import FileAction, Resolution, Resolved
 
@@ -470,3 +471,24 @@ def test_a_patch_that_moves_a_pointer_out_of_lfs_warns(tree, client, path):
     patch = tree.git("diff", "--cached", "--find-renames").stdout
     made = client.operations.apply_patch(path, "main", patch, message="m", author=ADA)
     assert "the pointer's text for 'art.md'" in made.warnings[0]
+
+
+@pytest.mark.parametrize("changes", [1, 50])
+def test_read_of_a_pointer_that_changes_meanwhile_is_retried_a_few_times(
+    tree, commit, client, path, monkeypatch, changes
+):
+    commit(write("pointer.md", pointer(ART)))
+    get_entry, entries = client.commits.entry, []
+
+    def get_entry_and_change_the_file(*arguments):
+        entries.append(get_entry(*arguments))
+        if len(entries) <= changes:
+            commit(write("pointer.md", pointer(b"one\ntwo\n" if len(entries) % 2 else ART)))
+        return entries[-1]
+
+    monkeypatch.setattr(client.commits, "entry", get_entry_and_change_the_file)
+    if changes == 1:
+        assert checked_out(client, path, "pointer.md", "main") == (entries[1], False)
+    else:
+        with pytest.raises(errors.Unavailable, match="keeps changing"):
+            checked_out(client, path, "pointer.md", "main")
