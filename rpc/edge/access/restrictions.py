@@ -45,7 +45,8 @@ class Transfer:
     gains: Sequence[Gain] = ()  # if nothing were kept
     is_partial: bool = False  # there may be more gains, but none that would be prevented
     kept: dict[str, str] = dataclasses.field(default_factory=dict)  # the target's grants
-    ended: list[GrantRow] | None = None  # the own grants of a deleted source
+    is_source_deleted: bool = False
+    ended: Sequence[GrantRow] = ()  # the own grants of a deleted source
     excludes_creator: bool = False  # the caller can write only once it is the copy's admin
 
     async def restrict(self, repository_id: str, origin: Origin) -> None:
@@ -106,7 +107,7 @@ class Restrictions:
         """
         key = source.repository_id
         own = await self._last_grants(key)
-        transfer = self._compare(source, source._replace(path=path), own)
+        transfer = self._compare(source, source._replace(path=path), is_deleted=True, ended=own)
         self._keep_exclusions(transfer)
         transfer.kept |= {one.subject: one.old for one in transfer.gains if one.old_scope == key}
         transfer.kept |= {one.subject: "none" for one in own if one.role == "none"}
@@ -139,7 +140,9 @@ class Restrictions:
         if not deleted:
             return None
         own = await self._last_grants(deleted[0])
-        transfer = self._compare(Resource(path, deleted[0]), Resource(path), own)
+        transfer = self._compare(
+            Resource(path, deleted[0]), Resource(path), is_deleted=True, ended=own
+        )
         self._keep_exclusions(transfer)
         self._check_creator(identity, transfer)
         return transfer
@@ -216,34 +219,41 @@ class Restrictions:
         return await self.directory.many_rows(lookups.last_grants, key, undeleted_by)
 
     def _compare(
-        self, source: Resource, target: Resource, ended: list[GrantRow] | None = None
+        self,
+        source: Resource,
+        target: Resource,
+        *,
+        is_deleted: bool = False,
+        ended: Sequence[GrantRow] = (),
     ) -> Transfer:
         """Finds the gains. Only a subject with a grant on just one of the two sides can have one.
 
         `ended` has the own grants of a deleted source, which its id has lost.
         """
+        transfer = Transfer(self, source, target, is_source_deleted=is_deleted, ended=ended)
         rows, old = self.directory.rows, source.scopes
-        new = target.scopes if ended is None else Resource(target.path).scopes
+        new = Resource(target.path).scopes if is_deleted else target.scopes
         left = tuple(scope for scope in old if scope not in new)
         entered = tuple(scope for scope in new if scope not in old)
         differing = rows(lookups.all_grants_on, entered + left, _COMPARED_MAX)
         is_partial = len(differing) == _COMPARED_MAX
         if is_partial:
             differing = differing + rows(lookups.exclusions_on, left)
-        is_unsealed = ended is None and not target.repository_id
+        is_unsealed = not is_deleted and not target.repository_id
         is_unsealed = is_unsealed and is_sealed(self.directory, source)
         if not (differing or ended or is_unsealed):
-            return Transfer(self, source, target, ended=ended)
-        subjects = {ANYONE, *(grant.subject for grant in (*differing, *(ended or ())))}
+            return transfer
+        subjects = {ANYONE, *(grant.subject for grant in (*differing, *ended))}
         if target.repository_id:  # a creator's grant may count in only one of the folders
             subjects.update(grant.subject for grant in rows(creator_grants, target.repository_id))
         grants = rows(access.grants_on, tuple(sorted(subjects)), old + entered)
-        before = Place.of(old, in_force(self.directory, [*grants, *(ended or ())], source))
+        before = Place.of(old, in_force(self.directory, [*grants, *ended], source))
         if is_unsealed:  # on the source, these roles gave nothing
             deciding = before.deciding.values()
             before = Place.of(old, (one for one in deciding if one.role not in ("read", "write")))
-        found = gains(before, Place.of(new, in_force(self.directory, grants, target)))
-        return Transfer(self, source, target, found, is_partial or is_unsealed, ended=ended)
+        transfer.gains = gains(before, Place.of(new, in_force(self.directory, grants, target)))
+        transfer.is_partial = is_partial or is_unsealed
+        return transfer
 
     @staticmethod
     def _keep_exclusions(transfer: Transfer) -> None:

@@ -97,7 +97,7 @@ class PathReviews:
             for row in self.directory.rows(access.policies_on, kind, (key,))
         ]
         effects = await self._compare(identity, change, key, own, transfer)
-        effects.expiries = await self.expiries({key: path}, is_deleted=transfer.ended is not None)
+        effects.expiries = await self.expiries({key: path}, is_deleted=transfer.is_source_deleted)
         return effects
 
     async def of_folder(
@@ -171,7 +171,7 @@ class PathReviews:
         self, identity: Identity, scope: str, transfer: Transfer | None, effects: Effects
     ) -> None:
         """Compares the roles at the top. A grant in a subfolder decides at both paths."""
-        ended, kept = (transfer.ended or [], transfer.kept) if transfer else ([], {})
+        ended, kept = (transfer.ended, transfer.kept) if transfer else ((), {})
         places = await self.directory.many_rows(_places, effects.change, scope, ended)
         if not places:
             return
@@ -255,7 +255,9 @@ def bounded(messages: Sequence[str]) -> list[str]:
     return [*messages[:_NAMED_MAX], *([f"and {more} more"] if more > 0 else [])]
 
 
-def _places(state: Connection, change: PathChange, own: str, ended: list[GrantRow]) -> list[Place]:
+def _places(
+    state: Connection, change: PathChange, own: str, ended: Sequence[GrantRow]
+) -> list[Place]:
     """Returns the roles at the old and the new path, of the subjects for which they may differ."""
     old, new = (own, *change.parents), (own, *change.back.parents)
     differing = all_grants_on(state, change.left + change.entered, -1)
