@@ -106,8 +106,6 @@ class ClusterMetrics:
             "group")
         self.journal_fsync_seconds = new.histogram(
             "journal_fsync_seconds", "One sync of the journal, all groups together.")
-        self.request_errors = new.counter(
-            "request_errors_total", "Requests that failed, by the error's reason.", "kind")
 
     def _declare_log(self, new: _Declarations) -> None:
         self.raft_first_index = new.gauge(
@@ -308,10 +306,6 @@ class ClusterMetrics:
         """
         self.replacement_checks.labels(outcome).inc()
         self.replacement_check_seconds.inc(seconds)
-
-    def failed(self, kind: str) -> None:
-        """Counts a failed request; `kind` is `QuorepoError.reason`, never free text."""
-        self.request_errors.labels(kind).inc()
 
     def observe_group(self, status: GroupStatus) -> None:
         """Sets the gauges for one group's Raft status; called before each scrape."""

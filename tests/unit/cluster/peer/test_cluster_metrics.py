@@ -65,7 +65,6 @@ def test_recorded_events_appear_in_the_metrics() -> None:
     shared = log_pb2.Result(shared_entry={"results": [push] * 3})
     metrics.applied(1, [None, None, log_pb2.Result(done={}), push, shared], 0.001)
     metrics.journal_fsync_seconds.observe(0.002)
-    metrics.failed("UNAVAILABLE")
     metrics.peer("n2").bytes_sent.inc(10)
     text = text_of(metrics)
     for line in (
@@ -75,7 +74,6 @@ def test_recorded_events_appear_in_the_metrics() -> None:
         "quorepo_entry_transactions_count 2.0",
         "quorepo_entry_transactions_sum 4.0",
         "quorepo_journal_fsync_seconds_count 1.0",
-        'quorepo_request_errors_total{kind="UNAVAILABLE"} 1.0',
         'quorepo_peer_bytes_total{direction="sent",peer="n2"} 10.0',
     ):
         assert line in text.splitlines()
