@@ -24,7 +24,9 @@ def png(width: int, height: int) -> bytes:
     )
 
 
-def test_a_reviewer_sees_conflicts_pictures_and_every_file_despite_a_push(visit, cluster, tmp_path):
+def test_compare_page_shows_conflicts_pictures_and_every_file_despite_a_concurrent_push(
+    visit, cluster, tmp_path
+):
     work, url = WorkTree(tmp_path / "work"), cluster.url("n1", "team/review")
     small, wide = png(30, 20), png(2000, 200)
     cluster.cli("repo", "create", "team/review")

@@ -177,7 +177,7 @@ def test_an_uncertain_push_fails_and_can_be_repeated(user, monkeypatch, fate):
     assert_repeat_succeeds(user, A)
 
 
-def test_a_push_fails_if_only_its_last_refs_are_uncertain(user, monkeypatch):
+def test_multi_part_push_fails_if_the_outcome_of_a_later_part_is_unknown(user, monkeypatch):
     def lose_the_second(number):
         user.server.core.transactions_lost = int(number == 2)
 
@@ -345,7 +345,9 @@ def test_a_download_fails_if_its_connection_is_cut_halfway(user, download):
     download.assert_succeeds()
 
 
-def test_a_download_fails_if_the_node_cannot_read_its_second_half(download, monkeypatch):
+def test_download_fails_if_the_node_hits_a_disk_error_halfway_through_the_pack(
+    download, monkeypatch
+):
     read_ahead = pack_stream.read_ahead
 
     async def read_half(*arguments):

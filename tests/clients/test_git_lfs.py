@@ -103,7 +103,7 @@ def test_lfs_token_from_ssh_works_on_another_node_until_the_key_is_removed(
 
 
 @needs_openssh
-def test_a_new_cluster_takes_files_of_several_branches_from_an_ssh_remote(tmp_path):
+def test_new_cluster_accepts_lfs_files_of_several_branches_pushed_to_an_ssh_remote(tmp_path):
     make_key(key := tmp_path / "key")
     with Demo(tmp_path / "demo", f"--ssh-key={key}.pub", nodes=1) as demo:
         [node] = demo.status()["nodes"]

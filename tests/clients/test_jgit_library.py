@@ -28,7 +28,7 @@ def key_for_jsch(folder):
     return next(key for key, one in numbers if one.private_value.bit_length() == 255)
 
 
-def test_both_ssh_modules_clone_and_push(tmp_path):
+def test_jgit_clones_and_pushes_over_ssh_with_apache_sshd_and_with_jsch(tmp_path):
     jars = installed("jgit-library/.complete").parent
     (tmp_path / ".ssh").mkdir()
     key = key_for_jsch(tmp_path)

@@ -130,7 +130,7 @@ def test_the_links_of_a_push_open_its_pages(told, node, old, new, page):
 
 
 @pytest.mark.parametrize("limit", ["_COMMITS_MAX", "_PATH_BYTES_MAX"])
-def test_a_large_push_lists_no_files(told, monkeypatch, limit):
+def test_push_event_lists_no_commits_if_the_push_exceeds_a_listing_limit(told, monkeypatch, limit):
     monkeypatch.setattr(f"quorepo.storage.history.outbound.pushed_commits.{limit}", 1)
     assert told("first", "main~")[0]["commits"] == []
 

@@ -270,7 +270,7 @@ def test_leader_only_job_runs_only_on_the_leader(node):
     assert set(taken) == {1}
 
 
-def test_jobs_that_write_stop_first_and_the_others_in_reverse_order(node):
+def test_shutdown_stops_writing_jobs_first_and_the_others_in_reverse_start_order(node):
     closed = []
 
     def job(name, **how):

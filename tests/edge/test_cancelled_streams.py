@@ -204,7 +204,7 @@ def test_a_cancelled_call_frees_its_memory(api, running, fetch, monkeypatch, nam
     cancelled.set()
 
 
-def test_a_file_that_is_inflated_after_the_cancel_is_freed(api, running, monkeypatch):
+def test_blob_inflated_after_its_call_was_cancelled_is_freed_from_memory(api, running, monkeypatch):
     began, cancelled, freed = threading.Event(), threading.Event(), threading.Event()
 
     class Content(bytes):

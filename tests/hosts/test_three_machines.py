@@ -231,7 +231,9 @@ def replace_wrong_disk(site, victim):
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_machine_that_is_reverted_with_its_memory_is_refused_and_replaced(site, role):
+def test_node_reverted_to_a_vm_memory_snapshot_is_taken_out_of_service_and_can_be_replaced(
+    site, role
+):
     user = site.user
     with user.working(site.machines):
         victim, witness, third = save_and_push(site, role)

@@ -185,7 +185,7 @@ def test_push_above_the_memory_limit_is_refused_and_the_node_keeps_serving(node,
     assert node.processes() == before
 
 
-def test_the_unit_outlives_a_process_that_the_kernel_kills(node):
+def test_systemd_unit_keeps_running_when_the_oom_killer_kills_a_process_in_its_cgroup(node):
     before = node.processes()
     hog = f"echo $$ > {CGROUP}/cgroup.procs && exec choom -n 1000 tail /dev/zero"
     assert node.run(f"sh -c '{hog}' || echo $?") == "137"

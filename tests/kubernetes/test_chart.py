@@ -402,7 +402,7 @@ def test_node_accepts_the_generated_secrets_and_mounts_no_plaintext_token(offlin
     assert {one["key"] for one in mounted["items"]} == {"bootstrap-secret", "tokens"}
 
 
-def test_a_node_may_change_its_record_but_not_delete_it_or_read_secrets(release):
+def test_node_may_update_the_cluster_configmap_but_not_delete_it_or_read_secrets(release):
     release.helm("install")
     node = f"--as=system:serviceaccount:{release.namespace}:git-quorepo"
     record = json.loads(
@@ -413,7 +413,7 @@ def test_a_node_may_change_its_record_but_not_delete_it_or_read_secrets(release)
         assert "Forbidden" in release.kubectl(verb, thing, node, check=False).stderr
 
 
-def test_a_node_may_annotate_the_claims_of_its_release_and_no_others(release):
+def test_node_may_update_only_the_pvcs_of_its_own_helm_release(release):
     def may(verb, claim):
         node = f"--as=system:serviceaccount:{release.namespace}:git-quorepo"
         return not release.kubectl(
@@ -448,7 +448,7 @@ def test_front_processes_are_off_unless_the_values_enable_them(offline, everythi
     assert node_config(everything, tmp_path).workers.fronts == "auto"
 
 
-def test_the_node_reads_the_values_as_they_were_written(everything, tmp_path):
+def test_helm_values_reach_the_node_config_unchanged(everything, tmp_path):
     config = node_config(everything, tmp_path, ordinal=4)
     assert config.node.name == "git-quorepo-4"
     assert config.advertise.peer_address == "git-quorepo-4.git-quorepo-peers.git.svc.k8s.test:7423"

@@ -124,7 +124,7 @@ def test_offline_command_is_refused_while_the_node_runs(reader):
         assert printed.endswith("exit code 5\n")
 
 
-def test_one_node_is_exported_while_the_others_take_pushes(reader):
+def test_one_pods_repositories_can_be_exported_while_the_other_pods_accept_pushes(reader):
     asked = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     create(reader.plane, "git", "PersistentVolumeClaim", "spare", spec=asked)
     before = push(reader)
@@ -161,7 +161,7 @@ def test_expiry_cronjob_deletes_with_its_own_credentials(reader):
     assert "deleted: 1 files" in reader.type("kubectl -n git logs job/expire-now -c tier")
 
 
-def test_a_survivor_is_recovered_and_the_other_pods_join_it(reader):
+def test_cluster_that_lost_its_majority_is_recovered_from_one_pod_and_the_others_rejoin(reader):
     old, pushed = reader.status()["cluster_id"], push(reader)
     reader.follow("Hold all nodes", "Recover from a lost majority", "Start the new cluster")
     wait_for_three_voters(reader)
@@ -173,7 +173,7 @@ def test_a_survivor_is_recovered_and_the_other_pods_join_it(reader):
     push(reader)
 
 
-def test_a_new_release_is_restored_from_nothing_but_the_backup(reader):
+def test_uninstalled_cluster_is_restored_from_its_backup_into_a_new_helm_release(reader):
     pushed = push(reader)
     reader.type("quorepo backup now")
     reader.follow("Uninstall", "The release is gone", "Run the restore")

@@ -44,7 +44,7 @@ def test_unsupported_pod_field_is_reported():
 
 
 @pytest.mark.slow
-def test_a_container_is_confined_probed_and_killed(tmp_path):
+def test_fake_kubelet_isolates_a_container_runs_its_probes_and_kills_it(tmp_path):
     with running_cluster(tmp_path) as plane:
         plane.make_namespace("other")
         plane.kubectl("label", "namespace", "other", "pod-security.kubernetes.io/enforce-")

@@ -184,7 +184,7 @@ def test_problems_of_certificates_raise_alerts(tmp_path):
         check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})
 
 
-def test_lasting_slowness_raises_an_alert(tmp_path):
+def test_lasting_link_dns_file_or_node_performance_problems_raise_their_alerts(tmp_path):
     for kind, alert, minutes in (
         ("link_slow", "QuorepoLinkSlow", 10),
         ("link_unstable", "QuorepoLinkUnstable", 10),
@@ -237,12 +237,12 @@ def test_stuck_mirror_raises_an_alert(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoMirrorStuck": (15 * MINUTE, None)})
 
 
-def test_a_stalled_move_raises_an_alert(tmp_path):
+def test_unfinished_move_of_a_repository_folder_raises_an_alert(tmp_path):
     series = node("n1") | problem("n1", "move_stalled")
     check_alerts(tmp_path, series, {"QuorepoMoveStalled": (15 * MINUTE, None)})
 
 
-def test_only_a_url_that_has_stopped_working_alerts(tmp_path):
+def test_advertised_url_that_stopped_working_alerts_and_an_unconfirmed_one_does_not(tmp_path):
     series = node("n1") | problem("n1", "url_down")
     check_alerts(tmp_path, series, {"QuorepoUrlDown": (2 * MINUTE, None)})
     check_alerts(tmp_path, node("n1") | problem("n1", "url_unconfirmed"), {})
@@ -305,12 +305,12 @@ def test_expiring_credentials_raise_an_alert(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoCredentialsExpire": (15 * MINUTE, None)})
 
 
-def test_stopped_callback_raises_an_alert(tmp_path):
+def test_push_callback_that_is_banned_or_lost_its_owner_raises_an_alert(tmp_path):
     series = node("n1") | problem("n1", "callback_stopped")
     check_alerts(tmp_path, series, {"QuorepoCallbackStopped": (0, None)})
 
 
-def test_overdue_expiry_raises_an_alert_only_if_all_nodes_report_it(tmp_path):
+def test_overdue_deletion_of_an_expired_repository_alerts_only_if_all_nodes_report_it(tmp_path):
     late = node("n1", quorepo_end_overdue_seconds=700)
     check_alerts(tmp_path, late, {"QuorepoEndOverdue": (5 * MINUTE, None)})
     check_alerts(tmp_path, late | node("n2", quorepo_end_overdue_seconds=0), {})

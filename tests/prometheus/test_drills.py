@@ -50,7 +50,7 @@ FIRES: dict[str, dict[str, tuple[int, int | None]]] = {
 
 
 @pytest.mark.parametrize("drill", FIRES)
-def test_a_drill_fires_its_alerts_and_no_other(drill, tmp_path):
+def test_metrics_recorded_during_a_fault_fire_exactly_the_expected_alerts(drill, tmp_path):
     recorded = Recorded.read(drill)
     check_alerts(tmp_path, recorded.series, FIRES[drill], recorded.begins_s)
 

@@ -43,7 +43,7 @@ def check_the_old_peers_are_named(demo):
     "release",
     [pytest.param(OLD[0], id="oldest", marks=pytest.mark.slow), pytest.param(OLD[-1], id="newest")],
 )
-def test_old_nodes_serve_until_a_majority_is_upgraded_and_lose_nothing(
+def test_rolling_upgrade_from_an_unsupported_feature_level_loses_no_acknowledged_push(
     release, pytestconfig, tmp_path
 ):
     old = provide(release, pytestconfig.cache.mkdir("released"))

@@ -101,7 +101,7 @@ def test_stored_ssh_keys_still_authenticate_their_users(site):
         assert site.manifest["refs"][SMALL]["HEAD"] in listed.stdout
 
 
-def test_a_push_continues_a_stored_history(site, tmp_path):
+def test_push_on_top_of_history_stored_by_an_old_release_succeeds(site, tmp_path):
     with site.client("n1") as client:
         client.repositories.fork(stored.FORK, "later/fork")
     work = clone(site.url("n1", "later/fork"), tmp_path / "work")
@@ -150,7 +150,7 @@ def test_a_token_stays_limited_to_its_refs(site):
 
 
 @since(10)
-def test_the_tier_stays_enabled(site):
+def test_storage_tier_stays_enabled_after_the_upgrade(site):
     with site.client("n2") as client:
         assert client.tier.status().stored_bytes > len(stored.LFS_FILES[-1])
 
@@ -176,7 +176,7 @@ def test_first_push_still_sets_an_undecided_object_format(site, tmp_path):
 
 
 @since(16)
-def test_a_purge_that_the_kill_interrupted_is_finished(site):
+def test_repository_purge_interrupted_under_the_old_release_finishes_after_the_upgrade(site):
     def rows_left(node):
         file = max(node.data_dir.glob("groups/1/state.*.sqlite3"))
         with contextlib.closing(sqlite3.connect(f"file:{file}?mode=ro", uri=True)) as state:

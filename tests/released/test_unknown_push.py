@@ -18,7 +18,7 @@ except quorepo.errors.OutcomeUnknown:
 
 
 @pytest.mark.parametrize("release", RELEASES[-1:], ids=["newest"], indirect=True)
-def test_an_uncertain_push_raises_in_the_released_client(released, tmp_path):
+def test_push_with_an_unknown_outcome_raises_in_the_last_releases_python_client(released, tmp_path):
     body = tmp_path / "push"
     create = commands(f"{ZERO} {blob_id(b'a')} refs/tags/a", capabilities="report-status")
     body.write_bytes(create + pack(blob_entry(b"a")))

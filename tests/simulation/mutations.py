@@ -321,8 +321,7 @@ MUTATIONS: dict[str, Change] = {
         snapshots.Snapshots,
         "on_snapshot_offer",
         "self.client.offered(",
-        'self.appending.acknowledge_to(node, message["index"])\n'
-        "        self.client.offered(",
+        'self.appending.acknowledge_to(node, message["index"])\n        self.client.offered(',
     ),
     "snapshot in place of committed entries (S2)": source(
         snapshots.Snapshots,
@@ -518,7 +517,7 @@ FAILING_TESTS = {
     ),
     "tier S5: a backlog without a limit": (
         "tests/edge/writes/test_backlog_limit.py"
-        "::test_all_uploads_are_refused_at_the_backlog_limit_until_it_drains"
+        "::test_pushes_and_lfs_uploads_are_refused_while_the_storage_tier_backlog_is_at_its_limit"
     ),
     "tier E2: evicts a pack of a snapshot": (
         f"{_UNITS}test_eviction.py::test_pack_needed_by_the_log_or_a_snapshot_is_not_evicted"

@@ -83,7 +83,7 @@ def test_schedules_are_the_same_however_they_are_spread_over_processes() -> None
     assert runs[0].stories_hash() == runs[1].stories_hash()
 
 
-def test_a_run_with_fewer_schedules_than_wanted_fails(tmp_path: Path) -> None:
+def test_simulation_fails_if_its_workers_ran_fewer_schedules_than_requested(tmp_path: Path) -> None:
     """Also when no worker says that anything went wrong."""
     (tmp_path / "sitecustomize.py").write_text(
         "import os, sys\nif '--worker' in sys.argv:\n    sys.stdin.read()\n    os._exit(0)\n"
@@ -130,7 +130,7 @@ def _story(seed: int) -> object:
 
 
 @pytest.mark.parametrize("name", QUICK_MUTATIONS)
-def test_few_schedules_detect_a_removed_safety_rule(name: str) -> None:
+def test_twenty_simulated_schedules_catch_a_mutant_that_lacks_a_safety_rule(name: str) -> None:
     caught = hunt(name, first=1, seeds=20, processes=1)  # a second one would work in vain
     assert caught.violation, caught
 

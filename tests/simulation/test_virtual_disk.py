@@ -145,7 +145,7 @@ def test_simulated_crash_occurs_at_the_chosen_operation() -> None:
     assert crash.value.power
 
 
-def test_a_synced_move_is_not_undone_by_an_earlier_removal_of_its_name() -> None:
+def test_synced_rename_onto_a_just_unlinked_name_survives_a_power_cut() -> None:
     disk = VirtualDisk(random.Random(1))
     disk.put("/to/file", b"old")
     disk.put("/from/file", b"new")

@@ -24,10 +24,10 @@ EVICTS = os.environ.get("QUOREPO_TEST_EVICTS") == "1"
 # They read or damage stored files themselves, count reads (a load repeats one), wait for
 # automatic maintenance, which loads nothing, or for a negotiation, which a cold clone skips.
 NEED_A_WARM_DISK = {
-    "test_a_damaged_file_fails_before_its_first_byte",
-    "test_damage_after_the_check_is_never_sent",
+    "test_download_of_a_corrupt_file_gets_500_before_any_content_is_sent",
+    "test_bytes_corrupted_after_a_file_passed_its_hash_check_are_never_sent",
     "test_wget_never_saves_a_damaged_file",
-    "test_wget_does_not_join_a_damaged_archive_with_a_repaired_one",
+    "test_wget_resuming_an_archive_across_a_repair_fails_or_gets_intact_content",
     "test_truncated_archive_download_fails_behind_nginx",
     "test_blob_whose_content_does_not_match_its_oid_is_not_sent",
     "test_fetch_retries_if_its_packs_are_replaced_meanwhile",

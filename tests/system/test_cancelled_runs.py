@@ -209,7 +209,7 @@ def test_cpu_time_includes_an_orphan_before_and_after_it_is_killed():
     assert clock() >= running > 0.4
 
 
-def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
+def test_ci_script_runs_a_sample_by_default_and_one_suite_or_all_on_request(start, tmp_path):
     recipe = "@echo made $@ $(SUITES) $(filter --after-first,$(TEST_ARGS))"
     script = ci_with(tmp_path, f"{' '.join(CI_STEPS)}:\n\t{recipe}")
 
@@ -229,7 +229,7 @@ def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
     assert {step.split()[0] for step in made("--all")} == set(CI_STEPS)
 
 
-def test_a_release_runs_every_part_and_names_the_one_that_fails(start, tmp_path):
+def test_release_script_runs_every_test_suite_and_names_the_one_that_fails(start, tmp_path):
     rule = 'test:\n\t@echo made $(SUITES) $(TEST_ARGS); test "$(SUITES)" != tier'
     run = start(ci_with(tmp_path, rule, ".ci/release"))
     check_end(run)

@@ -17,7 +17,7 @@ def test_responses_and_restores_are_correct_under_random_faults(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 12))
-def test_long_runs_with_random_faults_give_correct_responses_and_restores(
+def test_responses_and_restores_are_correct_during_two_minutes_of_random_faults(
     tmp_path: Path, seed: int
 ) -> None:
     mixed_work.work(
@@ -30,7 +30,9 @@ def test_long_runs_with_random_faults_give_correct_responses_and_restores(
 @pytest.mark.parametrize(
     ("seed", "seconds", "owners"), [(1, 40, 2), pytest.param(2, 1320, 3, marks=pytest.mark.slow)]
 )
-def test_all_features_at_once_lose_nothing(tmp_path, seed, seconds, owners):
+def test_workload_that_uses_all_features_concurrently_loses_no_data(
+    tmp_path, seed, seconds, owners
+):
     all_features.work(tmp_path, seed, seconds, owners)
 
 

@@ -116,7 +116,7 @@ class TestOneCluster:
             pytest.param("n1 n2 n3 | far", "far", LfsTree, 15 * MB, 3, marks=slow),
         ],
     )
-    def test_a_push_that_needs_a_narrow_link_succeeds_and_crosses_it_once(
+    def test_push_over_a_low_bandwidth_link_succeeds_and_sends_its_pack_across_only_once(
         self, sites, folder, places, node, tree, size, mbit
     ):
         sites.link(places, mbit=mbit)
@@ -125,7 +125,9 @@ class TestOneCluster:
             print(f"{push(sites, node, work, size):.1f} s")
 
     @slow
-    def test_a_write_at_a_node_whose_log_waits_for_a_pack_succeeds(self, sites, folder):
+    def test_push_to_a_node_that_is_still_receiving_a_large_pack_waits_and_succeeds(
+        self, sites, folder
+    ):
         large, other = WorkTree(folder), WorkTree(folder.with_name("other"))
         push(sites, "n3", other)
         # So narrow that n3 still lacks most of the pack when a busy machine reaches its push.
@@ -143,7 +145,9 @@ class TestOneCluster:
     @pytest.mark.parametrize(
         ("places", "node"), [("n1 n2 far | n3", "n3"), ("n1 n2 n3 | far", "far")]
     )
-    def test_a_node_whose_log_waits_for_a_pack_serves_the_rest(self, sites, folder, places, node):
+    def test_node_still_receiving_a_large_pack_serves_reads_of_other_repositories(
+        self, sites, folder, places, node
+    ):
         large, other = WorkTree(folder), WorkTree(folder.with_name(f"quiet-{node}"))
         push(sites, node, other)
         sites.link(places, mbit=20)
@@ -166,7 +170,9 @@ class TestOneCluster:
         assert max(times) < 2
 
     @slow
-    def test_a_write_at_the_leader_outlasts_a_needed_voter_that_catches_up(self, sites, folder):
+    def test_push_waits_past_the_usual_timeout_for_a_lagging_voter_needed_for_the_majority(
+        self, sites, folder
+    ):
         large, other = WorkTree(folder), WorkTree(folder.with_name("patient"))
         push(sites, "n1", other)
         sites.link("n1 n2 far | n3", mbit=8)

@@ -44,7 +44,7 @@ def test_each_mutant_removes_one_check():
     }
 
 
-def test_cached_mutant_catch_is_valid_only_while_its_test_is_unchanged():
+def test_cached_killed_mutant_result_is_valid_only_while_the_killing_test_is_unchanged():
     reach = Reach([])
     reach.tests["test_a"] = {"digest": "new"}
 

@@ -83,7 +83,7 @@ def test_identity_without_a_credential_gets_no_signed_bundle_url(api):
     assert api.under_test.do(query()) is None
 
 
-def test_the_audit_names_the_holder_of_a_url(api):
+def test_audit_attributes_a_bundle_download_to_the_user_who_was_given_the_url(api):
     user = add_user(api, "read", PATH)
     assert download(api, url_for(api, user.token)) == 200
     with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
@@ -100,7 +100,9 @@ def test_bundle_url_stops_working_when_the_signing_key_is_rotated(api):
     assert (download(api, url), download(api, url_for(api, TOKEN))) == (403, 200)
 
 
-def test_no_bundle_is_offered_while_no_key_can_be_made(tmp_path, pushed, monkeypatch):
+def test_no_bundle_is_offered_while_the_url_signing_key_cannot_be_created(
+    tmp_path, pushed, monkeypatch
+):
     failures = [Unavailable("no leader"), OutcomeUnknown("the leader changed")]
 
     async def fail_then_hang(*_arguments):

@@ -57,7 +57,7 @@ def test_move_warns_when_the_creator_loses_or_regains_the_admin_role(api, client
     assert f"{creator.user} gains the role admin" in back.warnings
 
 
-def test_creator_excluded_from_the_sources_folder_cannot_read_its_fork(api, team):
+def test_creator_denied_access_to_the_sources_folder_cannot_read_a_fork_of_it(api, team):
     user = add_user(api, "write", f"{team}/")
     create(api, f"{team}/secret/app", user.token)
     grant(api, user.user, "none", f"{team}/secret/")
@@ -65,7 +65,9 @@ def test_creator_excluded_from_the_sources_folder_cannot_read_its_fork(api, team
     assert listed(api, user.token, path_prefix=team) == []
 
 
-def test_a_creators_grant_from_an_older_release_stays_and_a_revocation_names_it(api, team):
+def test_creators_admin_grant_from_an_older_release_survives_folder_revocation_and_is_listed(
+    api, team
+):
     user = add_user(api, "write", f"{team}/")
     create(api, f"{team}/old")
     grant(api, user.user, "admin", f"{team}/old")  # what releases before 0.15.0 stored

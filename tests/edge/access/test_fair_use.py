@@ -88,7 +88,7 @@ def test_a_push_and_a_clone_are_served_while_long_jobs_hold_all_workers(
             server.loop.call_soon_threadsafe(pool._release, worker)
 
 
-async def test_another_user_has_a_thread_while_a_flood_blocks_its_own():
+async def test_another_user_gets_a_thread_while_one_users_calls_block_all_of_theirs():
     threads, began, proceed = FairThreads(2, "test"), threading.Semaphore(0), threading.Event()
 
     def block():

@@ -176,7 +176,7 @@ def test_a_fork_gives_no_hidden_refs_and_no_right_on_its_source(api, team, work)
     delete(api, fork, user.token)
 
 
-def test_repository_excluded_from_a_global_reader_is_hidden_in_status_and_checks(
+def test_repository_denied_to_a_global_reader_is_hidden_in_status_and_access_checks(
     api, team, monkeypatch
 ):
     create(api, team)
@@ -228,7 +228,9 @@ def test_a_path_narrows_the_list_of_deleted_repositories(api, client, team, monk
     assert sorted(one.path for one in client.repositories.list_deleted(paths[0])) == paths[:2]
 
 
-def test_a_page_ends_after_counting_many_refs(api, client, team, work, monkeypatch):
+def test_repository_listing_ends_a_page_early_once_it_has_counted_many_refs(
+    api, client, team, work, monkeypatch
+):
     work.commit("first")
     work.git("push", api.under_test.url(f"{team}/a"), "main", "main:other")
     create(api, f"{team}/b")

@@ -106,7 +106,7 @@ def test_reader_cannot_get_the_stored_result_of_another_users_undeletion(
         reader.repositories.undelete(key, request_id=request_id)
 
 
-def test_an_admin_who_can_undo_a_narrower_grant_is_listed(api, client, team):
+def test_access_who_lists_a_folder_admin_who_could_lift_their_own_none_grant(api, client, team):
     create(api, app := f"{team}/app")
     user = add_user(api, "admin", f"{team}/").user
     grant(api, user, "none", app)

@@ -212,7 +212,7 @@ def test_refusal_by_id_walks_history_in_short_jobs_and_a_read_by_path_needs_no_w
         assert walks.get() > before + 1
 
 
-def test_an_object_of_the_default_branch_needs_no_list_of_ref_values(api, app, monkeypatch):
+def test_reading_an_object_of_the_default_branch_loads_no_past_ref_values(api, app, monkeypatch):
     monkeypatch.delattr(forks, "ref_values")
     with quorepo.Client(app.endpoint, token=add_user(api, "read", app.path).token) as reader:
         assert reader.blobs.get(app.path, app.blob).data == app.path.encode()

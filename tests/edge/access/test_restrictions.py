@@ -79,7 +79,9 @@ def own_grants(client, path):
 
 
 @pytest.mark.parametrize("how", ["fork", "undelete", "undelete below", "push", "push with LFS"])
-def test_printed_command_removes_an_inherited_exclusion(api, client, run, team, app, member, how):
+def test_printed_command_removes_a_none_grant_inherited_by_a_fork_or_recreated_repository(
+    api, client, run, team, app, member, how
+):
     path = f"{team}/it's" if how == "fork" else app
     if how == "fork":
         said = run("repo", "fork", app, path)
@@ -100,7 +102,7 @@ def test_printed_command_removes_an_inherited_exclusion(api, client, run, team, 
 
 
 @pytest.mark.parametrize("how", ["moved, then deleted", "undeleted elsewhere"])
-def test_a_push_to_a_former_path_keeps_the_exclusions(
+def test_repository_pushed_to_a_former_path_keeps_that_paths_none_grants(
     api, client, monkeypatch, team, app, member, how
 ):
     if how == "undeleted elsewhere":
@@ -137,7 +139,7 @@ def test_removed_exclusion_does_not_return_after_a_retry_or_an_undeletion(api, c
 
 
 @pytest.mark.parametrize("how", ["fork", "separate fork", "push"])
-def test_excluded_user_becomes_admin_of_a_copy_but_its_minted_token_is_refused(
+def test_user_in_a_denied_group_becomes_admin_of_own_fork_but_a_minted_token_cannot_fork(
     api, client, endpoint, team, app, member, how
 ):
     grant(api, member.user, "read", app)
@@ -156,7 +158,9 @@ def test_excluded_user_becomes_admin_of_a_copy_but_its_minted_token_is_refused(
     assert own_grants(client, path) == {f"@{team}": "none", member.user: "admin"}
 
 
-def test_an_admin_whom_an_undeletion_excludes_can_retry_it(api, client, run, team, app):
+def test_admin_who_loses_access_by_undeleting_a_repository_can_retry_the_undeletion(
+    api, client, run, team, app
+):
     lead = add_user(api, "admin", f"{team}/")
     grant(api, lead.user, "none", app)
     key = client.repositories.delete(app).repository_id
@@ -244,7 +248,9 @@ def test_an_unfinished_restore_is_visible_only_to_its_admins(api, team):
     assert listed(api, other.token, path_prefix=team) == []
 
 
-def test_commands_name_the_integrations_that_stop(api, client, endpoint, run, team, hook):
+def test_rename_delete_and_undelete_name_the_webhooks_and_callbacks_that_stop(
+    api, client, endpoint, run, team, hook
+):
     owner, path = add_user(api, "write", f"{team}/"), f"{team}/a/app"
     client.webhooks.add(f"{team}/a/", f"{hook}/folder", secret=SECRET)
     with Client(endpoint, token=owner.token) as user:

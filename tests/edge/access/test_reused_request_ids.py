@@ -133,7 +133,9 @@ def test_deleting_a_second_repository_under_the_same_id_is_refused(client, team,
 
 
 @pytest.mark.usefixtures("first_node")
-def test_closing_the_past_of_a_second_repository_under_the_same_id_is_refused(client, team, once):
+def test_disabling_past_reads_on_a_second_repository_under_the_same_id_is_refused(
+    client, team, once
+):
     first, second = (client.repositories.create(f"{team}/{name}").path for name in "ab")
     client.repositories.update(second, past_open=True)
     client.repositories.update(first, past_open=False, **once)

@@ -49,6 +49,6 @@ def test_the_role_none_in_the_users_file_reads_metrics_but_no_repository(api):
     assert [status(refs, one) for one in (SCRAPER, READER)] == [404, 200]
 
 
-def test_other_users_need_the_role_read_on_everything(api):
+def test_reading_metrics_with_an_ordinary_token_needs_the_read_role_on_everything(api):
     tokens = add_user(api, "read", "/").token, add_user(api).token, mint(api, "team/app"), "wrong"
     assert [status(api.under_test.metrics_url, one) for one in tokens] == [200, 403, 403, 401]

@@ -122,7 +122,7 @@ def test_each_change_keeps_the_escaped_user_label_that_it_was_made_with(
     assert (changes.records[-1].detail, changes.records[-1].user_label) == ("art.psd", escaped)
 
 
-def test_only_an_issuer_with_a_client_id_is_published(api, client, endpoint):
+def test_only_an_issuer_with_a_client_id_is_offered_as_a_login_provider(api, client, endpoint):
     with serving_provider() as other:
 
         def offered(**settings):

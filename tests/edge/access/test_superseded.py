@@ -32,7 +32,7 @@ def test_reads_are_refused_and_the_status_is_served(api, core, pushed, path):
     assert status.nodes[0].condition.superseded_by == 2
 
 
-def test_a_waiting_watch_ends(api, core, pushed, path):
+def test_open_event_watch_fails_when_the_cluster_is_superseded(api, core, pushed, path):
     request = event_pb2.WatchRequest(repository=path, from_beginning=True)
     events = api.events.Watch(request, timeout=20, metadata=[("authorization", f"Bearer {TOKEN}")])
     next(events)

@@ -131,7 +131,9 @@ def test_every_read_of_the_api_is_counted(api, team, work):
     assert sorted(counted) == sorted(method.name for method in methods * 2)
 
 
-def test_a_watch_is_shown_while_it_runs_and_when_its_grant_ends(api, team):
+def test_event_watch_is_audited_as_a_read_and_then_as_a_refusal_once_its_grant_is_revoked(
+    api, team
+):
     create(api, team)
     user = add_user(api, "read", team)
     metadata = (("authorization", f"Bearer {user.token}"),)

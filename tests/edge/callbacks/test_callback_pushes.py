@@ -286,7 +286,9 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_failure_refuses_unless_the_callback_fails_open(edge, hook, admin, push, app, fault):
+def test_failing_callback_refuses_the_push_unless_it_is_set_to_fail_open(
+    edge, hook, admin, push, app, fault
+):
     answer, words = FAULTS[fault]
     timeout_s = 0.2 if answer in (hangs, drips) else 60
     failed = edge.base.metrics.callbacks.labels("push", "failed")._value

@@ -15,7 +15,9 @@ from quorepo import errors
         ({"remember_s": 1}, {"authenticates": True}),
     ],
 )
-def test_omitting_a_stricter_setting_needs_replace(hook, admin, team, strict, rest):
+def test_setting_a_callback_again_without_a_strict_setting_needs_the_replace_option(
+    hook, admin, team, strict, rest
+):
     set_again = functools.partial(hook.set, timeout_s=None, **rest)
     set_again(**strict)
     before = list(admin.callbacks.list(team))
@@ -28,6 +30,6 @@ def test_omitting_a_stricter_setting_needs_replace(hook, admin, team, strict, re
     assert list(admin.callbacks.list(team)) != before
 
 
-def test_omitting_a_laxer_setting_is_accepted(hook):
+def test_setting_a_callback_again_without_a_lax_setting_needs_no_replace_option(hook):
     hook.set(fail_open=True, timeout_s=30, authenticates=True, remember_s=60)
     hook.set(timeout_s=None, authenticates=True)

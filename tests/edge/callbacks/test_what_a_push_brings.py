@@ -51,7 +51,9 @@ def test_callback_sees_forced_flags_and_new_commits_for_branches_and_tags(told, 
     assert told("+main:refs/tags/v1", ":known") == ({"v1": True, "known": False}, [])
 
 
-def test_commits_that_readers_could_not_fetch_are_new(told, push, work, admin, app, team):
+def test_callback_sees_stored_commits_as_new_if_readers_could_not_fetch_them_before(
+    told, push, work, admin, app, team
+):
     push("main")
     hidden = work.commit("hidden")
     work.commit("deleted")

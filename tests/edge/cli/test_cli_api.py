@@ -55,7 +55,9 @@ def test_methods_and_fields_are_shown_without_a_cluster(tmp_path):
     assert (fields["action.path"], fields["action.content"]) == ("text", "base64")
 
 
-def test_a_change_is_made_once_and_read_back(run, path, tmp_path):
+def test_api_command_repeated_with_one_request_id_commits_once_and_reads_the_commit_back(
+    run, path, tmp_path
+):
     assert run("api", "CreateRepository", json.dumps({"path": path})).exit_code == 0
     header = {
         "repository": path, "branch": "main", "message": "Grüße\n",

@@ -92,7 +92,7 @@ def test_file_put_and_file_get_round_trip_binary_content(
     assert run("file", "get", path, "dir").exit_code == 1
 
 
-def test_the_history_is_listed(run: Run, path: str, commits: list[str]) -> None:
+def test_log_command_lists_commits_newest_first(run: Run, path: str, commits: list[str]) -> None:
     found = json.loads(run("log", path, "-o", "json").stdout)
     assert [(commit["oid"], commit["message"]) for commit in found] == [
         (commits[1], "1\n"),

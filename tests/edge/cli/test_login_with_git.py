@@ -160,7 +160,7 @@ def test_login_refuses_a_token_that_git_could_not_send(api, sso, tmp_path, count
         assert cause in done.stderr
 
 
-def test_a_refused_person_sees_the_claims_and_not_the_token(sso):
+def test_refused_login_shows_the_tokens_claims_but_not_the_token(sso):
     sso.person["groups"] = ["/developers"]
     said = sso.log_in().stderr
     assert '"groups": ["/developers"]' in said

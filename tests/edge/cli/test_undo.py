@@ -284,7 +284,7 @@ def test_writers_restore_obeys_rules_and_skips_hidden_refs(api, endpoint, repo, 
             writer.restore(before=hidden, request_id=request_id)
 
 
-def test_pages_may_end_inside_a_transaction_or_be_empty(repo, oids, monkeypatch):
+def test_ref_log_pages_may_end_inside_a_transaction_or_be_empty(repo, oids, monkeypatch):
     for oid in oids:
         repo.set(MAIN, oid)
     whole = repo.log()

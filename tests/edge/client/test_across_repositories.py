@@ -159,7 +159,7 @@ def test_sha256_repositories_merge_too(api, client, path, tmp_path):
     assert merged in stored(api, path) == reached(api, path, tmp_path)
 
 
-def test_the_reading_calls_answer_as_git_and_write_nothing(api, client, source, target):
+def test_cross_repository_diffs_and_logs_match_git_and_write_nothing(api, client, source, target):
     before, there = client.repositories.get(target), {"source_repository": SOURCE}
     for dots, from_merge_base in (("..", False), ("...", True)):
         asked = {"from_merge_base": from_merge_base, **there}
@@ -303,7 +303,7 @@ def test_deleting_the_source_during_a_fetch_harms_neither_the_copy_nor_a_retry(
 
 
 @pytest.mark.parametrize("step", ["make", "_commit"])
-def test_a_prune_of_the_source_does_not_harm_a_running_copy(
+def test_prune_of_the_source_does_not_harm_a_running_fetch_from_it(
     api, client, source, target, tmp_path, monkeypatch, step
 ):
     fork = client.repositories.fork(SOURCE, unique("bob/app")).path
@@ -327,7 +327,7 @@ def test_a_prune_of_the_source_does_not_harm_a_running_copy(
     assert source.first in reached(api, target, tmp_path)
 
 
-def test_a_copy_is_made_once_although_another_ref_changes_meanwhile(
+def test_fetch_copies_objects_once_although_another_target_ref_changes_meanwhile(
     api, client, source, target, tmp_path, monkeypatch
 ):
     make, copies = Operations.make, []

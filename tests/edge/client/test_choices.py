@@ -48,7 +48,9 @@ def test_error_for_an_invalid_choice_lists_the_allowed_values(
 
 
 @pytest.mark.usefixtures("_no_calls")
-def test_a_wrong_action_is_named_before_an_upload(client: quorepo.Client) -> None:
+def test_invalid_file_action_kind_or_mode_is_refused_before_content_is_uploaded(
+    client: quorepo.Client,
+) -> None:
     for kind in ("add", "CREATE"):
         with pytest.raises(errors.InvalidArgument, match=f"'a': kind '{kind}' is none of"):
             commit(client, "p", FileAction(kind, "a", bytes(1_000_000)))

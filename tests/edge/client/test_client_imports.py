@@ -151,7 +151,7 @@ def test_import_is_found_although_only_one_of_two_endpoints_knows_it(
             assert [both.imports.wait(name).state for _ in range(4)] == ["done"] * 4
 
 
-def test_operations_come_in_pages(client: quorepo.Client, source: Backend, path: str) -> None:
+def test_imports_are_listed_in_pages(client: quorepo.Client, source: Backend, path: str) -> None:
     for name in ("a", "b"):
         client.imports.wait(client.imports.start(f"{path}/{name}", source.url("app.git")).name)
     first = next(client.imports.pages(page_size=1))

@@ -94,7 +94,9 @@ def events(client, count, cursor=b""):
 
 
 @pytest.mark.usefixtures("tag")
-def test_dry_runs_name_the_forks_of_all_pages(api, client, run, monkeypatch):
+def test_purge_and_erase_dry_runs_list_all_forks_even_beyond_one_page(
+    api, client, run, monkeypatch
+):
     monkeypatch.setattr(repository_purge, "_FORKS_MAX", 2)
     paths = [f"team/fork{number}" for number in range(5)]
     for source, path in itertools.pairwise([APP, *paths]):
@@ -151,7 +153,9 @@ def test_retried_purge_by_path_spares_a_later_repository_at_that_path(client):
 
 
 @pytest.mark.usefixtures("tag")
-def test_purge_lists_copies_and_forks_and_its_retry_lists_only_the_forks(api, client, work):
+def test_purge_lists_forks_and_repositories_with_the_same_commits_but_a_retry_only_forks(
+    api, client, work
+):
     work.git("push", api.under_test.url("team/copy"), "main")
     client.repositories.fork(APP, "team/fork")
     client.repositories.delete(APP)

@@ -314,7 +314,9 @@ def test_objects_that_a_writer_sent_earlier_can_get_a_ref(client, source, fork):
     assert found(client, fork, oid) == [oid]
 
 
-def test_a_fetch_confirms_no_unreached_commit(api, source, fork):
+def test_fetch_negotiation_acknowledges_no_commit_that_the_forks_refs_never_reached(
+    api, source, fork
+):
     def common(path):
         tip = "--negotiation-tip=gone"
         return source.work.git("fetch", "--negotiate-only", tip, api.under_test.url(path)).stdout

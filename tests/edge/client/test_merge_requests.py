@@ -236,7 +236,9 @@ def revert_a_copy(client, path):
     client.operations.revert(path, "main", "main", author=BOT)
 
 
-def test_a_new_file_stays_in_a_moved_folder_only_on_request(client, path, refs):
+def test_merging_a_new_file_into_a_renamed_folder_conflicts_unless_ignore_folder_moves(
+    client, path, refs
+):
     move_a_folder(client, path)
     before, calls = refs(), client.operations
     assert calls.merge_check(path, "main", "topic", ignore_folder_moves=True).clean
@@ -287,7 +289,7 @@ def test_merge_command_names_both_paths_of_a_folder_move_conflict_and_the_flag(
     assert run(*merge, "--author", "Ada <a@b.c>", "--ignore-folder-moves").exit_code == 0
 
 
-def test_a_revert_leaves_a_file_in_a_moved_folder_only_on_request(client, path):
+def test_reverting_a_rename_of_a_folder_with_newer_files_needs_ignore_folder_moves(client, path):
     move_a_folder(client, path)
     move = client.commits.get(path, "main").oid
     commit(client, path, "main", FileAction("write", "new/3.sql", b"three\n"))
@@ -297,7 +299,7 @@ def test_a_revert_leaves_a_file_in_a_moved_folder_only_on_request(client, path):
     client.operations.revert(path, "main", move, author=BOT, ignore_folder_moves=True)
 
 
-def test_a_rebase_undoes_a_revert_only_on_request(client, path):
+def test_rebase_of_a_commit_picked_and_reverted_upstream_needs_reapply_cherry_picks(client, path):
     revert_a_copy(client, path)
     with pytest.raises(errors.ApiError) as refused:
         client.operations.rebase(path, "topic", "main", committer=BOT)

@@ -88,7 +88,7 @@ def test_the_command_prints_gits_diff_and_warns(crossed, work, endpoint, tmp_pat
     assert WARNING in shown.stderr
 
 
-def test_the_mcp_tool_warns(client, crossed):
+def test_mcp_diff_tool_warns_of_several_merge_bases(client, crossed):
     pytest.importorskip("mcp", reason="the extra mcp is not installed")
     from quorepo.rpc.cli.mcp.tools import Reads
 

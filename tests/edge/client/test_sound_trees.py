@@ -86,7 +86,7 @@ def test_longest_allowed_file_name_and_link_target_can_be_checked_out(api, path,
     )
 
 
-def test_the_command_needs_a_mode_for_a_link(endpoint, client, path, commit, tmp_path):
+def test_file_put_over_a_symlink_needs_an_explicit_mode(endpoint, client, path, commit, tmp_path):
     run, source = runner(tmp_path, endpoint), tmp_path / "source"
     source.write_bytes(b"empty\n")
     put = ("file", "put", path, "link", str(source), "--author", "A <a@b>")

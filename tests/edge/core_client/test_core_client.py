@@ -117,7 +117,9 @@ async def serving(core: ScriptedCore, socket_path: Path) -> AsyncIterator[None]:
         yield
 
 
-async def test_the_periodic_reports_need_no_grpc(socket_path: Path) -> None:
+async def test_periodic_access_and_pack_reader_reports_reach_the_core_without_grpc(
+    socket_path: Path,
+) -> None:
     core = mock.Mock(
         ReportAccess=mock.AsyncMock(return_value=core_pb2.ReportAccessResponse()),
         Load=mock.AsyncMock(return_value=core_pb2.LoadResponse()),
@@ -361,7 +363,7 @@ SIZE = moving(0).ByteSize()
         ({"_BATCHED_COMMAND_BYTES_MAX": SIZE - 10}, [], 10),
     ],
 )
-async def test_no_call_carries_more_than_its_limits(
+async def test_concurrent_proposals_are_split_into_calls_within_the_batch_limits(
     socket_path: Path, limits: dict[str, int], shared: list[int], alone: int, monkeypatch
 ) -> None:
     for name, value in limits.items():
@@ -374,7 +376,7 @@ async def test_no_call_carries_more_than_its_limits(
     assert len(core.proposals) - sum(core.shared) == alone
 
 
-async def test_no_read_waits_for_a_core_that_restarts_for_a_repair(tmp_path):
+async def test_read_index_fails_at_once_while_the_core_restarts_to_repair_damaged_state(tmp_path):
     layout = GroupLayout(tmp_path, 1)
     layout.create()
     set_in_service(layout, False)

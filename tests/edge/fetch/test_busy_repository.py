@@ -134,7 +134,7 @@ def busy(server, source, path, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("lines", [("deepen 1",), ("filter blob:none",), ()])
-def test_pushes_to_other_branches_cause_no_new_build(busy, lines):
+def test_pushes_to_other_branches_do_not_rebuild_a_cached_fetch_pack(busy, lines):
     busy.derive()
     first = busy.fetch("main", *lines)
     for _ in range(2):

@@ -72,7 +72,7 @@ def test_damaged_pack_sent_to_a_client_is_reported_and_clones_work_after_repair(
 
 
 @pytest.mark.parametrize(("keys", "mib_max"), [(1, 12), (1000, 28)], ids=["one file", "many"])
-async def test_flood_of_requests_stays_within_the_hashing_budget(
+async def test_checksum_checks_of_served_files_stay_within_budget_under_a_request_flood(
     tmp_path, monkeypatch, keys, mib_max
 ):
     content = bytes(4 * MIB)

@@ -469,7 +469,9 @@ def test_identical_small_fetch_is_served_from_memory(
     assert not counted
 
 
-def test_without_a_cache_nothing_is_kept(work: WorkTree, tmp_path: Path) -> None:
+def test_clone_leaves_no_pack_file_behind_if_the_fetch_cache_is_disabled(
+    work: WorkTree, tmp_path: Path
+) -> None:
     limits = {"limits": {"fetch_cache_bytes_max": 0}}
     with running_edge(edge_config(tmp_path / "node" / "data", **limits)) as server:
         work.commit("first", {"a.txt": "a\n"})

@@ -49,7 +49,9 @@ def test_a_hundred_identical_clones_at_once_are_built_once(
     assert hashlib.sha1(pack[:-20]).digest() == pack[-20:]
 
 
-def test_different_clones_wait_for_their_turn(server, work, path, monkeypatch) -> None:
+def test_more_distinct_clones_than_worker_slots_queue_instead_of_failing(
+    server, work, path, monkeypatch
+) -> None:
     """Five times as many as the node has slots, and as its workers have room in their queue."""
     head = work.commit("first", {"a": "a\n"})
     work.git("push", "--quiet", server.url(path), "main")

@@ -248,7 +248,7 @@ def test_reserved_path_is_not_visible_as_a_repository(
     assert server.do(edge.replica.reads.open(path)).repository_id == reserved.repository_id
 
 
-def test_views_are_shared_until_the_revision_moves(
+def test_reads_share_one_repository_snapshot_until_a_push_changes_it(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     work.commit("first")

@@ -101,7 +101,9 @@ def test_truncated_pack_file_ends_the_response_with_an_error(answer):
     assert uvloop.run(download(answer, ended_by=Unavailable)).endswith(b"\x03end")
 
 
-async def test_one_thread_hashes_an_answer_for_all_its_clones(answer, monkeypatch):
+async def test_response_pack_is_hashed_once_off_the_event_loop_for_all_its_clones(
+    answer, monkeypatch
+):
     hashes = noting(monkeypatch, ResponsePack, "_hash")
     await asyncio.gather(download(answer), download(answer))
     await download(answer)
@@ -119,7 +121,9 @@ async def test_read_ahead_yields_a_piece_only_after_a_thread_has_read_it(answer,
     assert threading.current_thread() not in dict(reads)
 
 
-async def test_a_small_answer_that_was_just_sent_needs_no_thread(answer, monkeypatch):
+async def test_recently_sent_small_pack_is_sent_again_without_a_read_ahead_thread(
+    answer, monkeypatch
+):
     monkeypatch.setattr(read_ahead, "_WARM_S", 3600)
     answer.parts, loads = answer.parts[:2], noting(monkeypatch, read_ahead, "_load")
     assert await download(answer) == await download(answer)

@@ -369,7 +369,7 @@ def test_retry_after_its_mirror_was_removed_is_reported_as_applied_before(
     assert answer_to(api, call) == APPLIED
 
 
-def test_a_retried_drain_gets_its_plan(api, prepare):
+def test_retried_node_drain_returns_its_original_plan(api, prepare):
     _, call = prepare("ClusterService/DrainNode")
     first = invoke(api.channel, TOKEN, call).plan
     assert first.steps

@@ -148,7 +148,7 @@ def test_slow_commit_is_not_starved_by_fast_commits_on_another_node(
     assert sorted(subjects(api, pushed, work)) == sorted([*quick, "slow", "first", "second"])
 
 
-def test_a_request_is_done_after_any_number_of_lost_races(
+def test_commit_is_applied_once_after_losing_twenty_races_for_its_branch(
     api: Api, pushed: str, work: WorkTree, rival: Callable[..., list[bytes]]
 ) -> None:
     request_id = uuid.uuid4()

@@ -115,7 +115,7 @@ def test_a_diff_that_begins_with_a_large_patch_begins_with_its_header(api: Api) 
     assert grouped[-1].group.trailer == single[-1].trailer
 
 
-def test_a_diff_without_changes_is_one_group(api: Api) -> None:
+def test_grouped_diff_without_changes_has_header_and_trailer_in_one_message(api: Api) -> None:
     request = diff_pb2.DiffRequest(
         repository=PATH, range=diff_pb2.DiffRange(base=b"main", head=b"main")
     )

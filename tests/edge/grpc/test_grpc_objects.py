@@ -143,7 +143,7 @@ def test_a_folder_is_listed_with_full_paths(api: Api, pushed: str) -> None:
     assert api.refused(api.commits.ListTree, of_file).code == "INVALID_ARGUMENT"
 
 
-def test_an_entry_comes_with_its_content_when_it_fits(
+def test_get_tree_entry_includes_the_file_content_only_within_the_requested_size(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     request = commit_pb2.GetTreeEntryRequest(

@@ -137,7 +137,7 @@ def test_actions_in_the_header_give_the_same_commit_as_streamed_actions(
     assert answers[0].commit_oid == answers[1].commit_oid
 
 
-def test_nothing_may_follow_a_header_that_has_the_actions(
+def test_commit_stream_is_refused_if_messages_follow_a_header_with_inline_actions(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     first = action("WRITE", "a", b"a")

@@ -289,7 +289,7 @@ def test_blame_matches_git(api: Api, work: WorkTree) -> None:
     assert len(trailer.trailer.sha256) == 32
 
 
-def test_content_is_searched(api: Api) -> None:
+def test_content_search_supports_regular_expressions_ignore_case_and_paths(api: Api) -> None:
     request = commit_pb2.SearchContentRequest(
         repository=PATH, commit=b"main", pattern=b"^d..p", regular_expression=True
     )

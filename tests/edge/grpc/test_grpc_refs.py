@@ -255,7 +255,9 @@ def test_stale_expected_value_changes_nothing_and_reports_the_actual_value(
     assert "refs/heads/x" not in refs_of(api.under_test.url(pushed))
 
 
-def test_many_mismatches_fit_into_one_answer(api: Api, pushed: str, work: WorkTree) -> None:
+def test_error_for_thousands_of_stale_expected_values_is_truncated_to_fit_one_response(
+    api: Api, pushed: str, work: WorkTree
+) -> None:
     head = work.head()
     updates = [update(f"refs/heads/none/{n:04}", head, head) for n in range(2000)]
     error = refused(api, pushed, *updates)

@@ -89,7 +89,9 @@ def test_a_wrong_path_is_refused(admin, app):
             admin.tier.evict(path)
 
 
-def test_a_file_that_cannot_be_stored_is_named(tiered, admin, app, monkeypatch):
+def test_eviction_error_names_the_pack_that_cannot_be_stored_in_the_tier(
+    tiered, admin, app, monkeypatch
+):
     async def store_nothing(request, timeout_s):
         return log_pb2.Stored()
 
@@ -153,7 +155,9 @@ def test_an_eviction_that_reaches_no_node_has_changed_nothing(tmp_path):
     assert "nothing was changed" in failed.stderr
 
 
-def test_a_refill_that_fails_late_says_that_it_has_marked_the_store(tiered, monkeypatch, tmp_path):
+def test_failed_tier_refill_says_that_the_object_store_is_already_marked_as_the_tier(
+    tiered, monkeypatch, tmp_path
+):
     async def propose(*arguments):
         raise Rejected("refused")
 
@@ -166,7 +170,9 @@ def test_a_refill_that_fails_late_says_that_it_has_marked_the_store(tiered, monk
     assert "nothing was changed" not in failed.stderr
 
 
-def test_only_an_admin_learns_the_lost_repositories(tiered, admin, app, monkeypatch):
+def test_tier_status_names_repositories_with_lost_files_only_to_an_admin(
+    tiered, admin, app, monkeypatch
+):
     core, ids = tiered.under_test.core, [admin.repositories.get(app[0]).repository_id, "gone"]
     plain = core.status
 

@@ -113,7 +113,7 @@ def test_a_watcher_that_lost_its_right_gets_no_shared_event(api, team, watch):
     assert "hidden" not in str(seen)
 
 
-async def test_no_read_is_shared_across_a_change_or_a_waking_of_watchers():
+async def test_watchers_share_no_event_read_that_began_before_a_state_change_or_wakeup():
     states, numbers = SimpleNamespace(change_number=1), itertools.count()
     feed = EventFeed(states, None, asyncio.Event())
 

@@ -427,7 +427,7 @@ def test_top_refreshes_the_terminal_until_ctrl_c(api, endpoint, tmp_path):
     assert process.returncode == 0
 
 
-def test_a_node_of_an_older_release_is_named_as_such(api, client):
+def test_activity_and_cancel_report_a_node_whose_older_release_lacks_the_call(api, client):
     """Comes last, because the node stays registered."""
     with ThreadPoolExecutor(1) as threads:
         older = grpc.server(threads)  # it knows no such call

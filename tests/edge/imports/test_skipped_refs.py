@@ -18,7 +18,7 @@ def update_refs(source, *commands):
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_other_refs_are_counted_by_namespace(api, path, source, version):
+def test_import_warning_counts_skipped_refs_by_namespace(api, path, source, version):
     def speak_v0(handler):
         del handler.headers["Git-Protocol"]
         return False

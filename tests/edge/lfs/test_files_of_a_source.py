@@ -94,7 +94,9 @@ def test_separate_fork_does_not_serve_files_added_to_its_source_later(api, clien
     assert (is_served(lfs, NEW), is_served(lfs, b"later")) == (True, False)
 
 
-def test_a_fork_of_a_fork_serves_what_its_source_would(api, client, fork):
+def test_fork_of_a_fork_serves_an_lfs_file_only_to_users_who_get_it_from_the_first_fork(
+    api, client, fork
+):
     path = client.repositories.fork(fork.path, f"{fork.path}-again").path
     for user, may_download in ((fork.user, True), (fork.reader, False)):
         grant(api, user.user, "read", path)

@@ -55,7 +55,9 @@ def unpacked(chunks, kind):
         return {one.name: archive.extractfile(one).read() for one in archive if one.isfile()}
 
 
-def test_files_are_listed_in_pages_and_counted(api, client, endpoint, store, path, tmp_path):
+def test_lfs_files_are_listed_in_pages_and_counted_in_repo_info(
+    api, client, endpoint, store, path, tmp_path
+):
     contents = sorted([b"a", b"bb", b"ccc"], key=oid)
     store({}, *contents)
     pages = [page.items for page in client.lfs.files(path, page_size=2).pages()]

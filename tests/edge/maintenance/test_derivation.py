@@ -50,7 +50,7 @@ def test_pushed_pack_gets_a_changes_table_per_repository_and_fetch_hits_are_coun
         assert tables[0].name == tables[1].name
 
 
-def test_tables_of_a_busy_repository_are_built_only_once_it_is_quiet(
+def test_changes_tables_of_a_busy_repository_are_built_only_once_pushes_pause(
     server, work, path, monkeypatch
 ):
     monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)

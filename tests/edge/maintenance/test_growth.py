@@ -228,7 +228,7 @@ def test_repack_does_not_combine_old_packs_with_recent_ones(repos, bloated):
     assert [pack.arrived_ms < young.arrived_ms for pack in repos.server.do(due)] == [True]
 
 
-def test_packs_that_cannot_shrink_are_tried_once(repos, path):
+def test_repack_of_incompressible_packs_is_attempted_only_once(repos, path):
     repos.write(path, "picture", *(random.randbytes(SIZE) for _ in range(8)))
     switch, before = repos.server.edge.maintenance.pack_switch, repos.packs(path)
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
@@ -377,7 +377,7 @@ def test_pack_with_few_delta_island_violations_is_checked_once_and_kept(repos, p
     assert (built.count(repos.view(path).repository_id), missing()) == (1, 2 * 20)
 
 
-def test_delta_island_repack_waits_for_space_a_local_copy_its_table_and_throttling(
+def test_delta_island_repack_is_deferred_until_disk_space_and_its_inputs_are_available(
     repos, path, tmp_path
 ):
     edge, maintenance = repos.server.edge, repos.maintenance

@@ -74,7 +74,7 @@ def test_history_is_not_truncated_while_a_pending_webhook_event_has_a_future_tim
 
 
 @pytest.mark.parametrize(("lost_group", "error"), [(1, Unavailable), (0, OutcomeUnknown)])
-def test_failed_history_truncation_reports_whether_it_may_have_removed_rows(
+def test_failed_history_truncation_reports_whether_it_may_have_removed_history(
     server, has_history, monkeypatch, lost_group, error
 ):
     real = server.core.propose

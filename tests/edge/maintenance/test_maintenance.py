@@ -366,7 +366,7 @@ def test_small_pack_merges_proceed_while_a_long_maintenance_run_hangs(
     clone(server.url("r"), tmp_path / "clone")
 
 
-def test_large_pack_merge_waits_for_long_runs_and_shows_in_a_metric(
+def test_large_pack_merge_waits_for_running_maintenance_and_shows_in_a_metric(
     never_searched: EdgeUnderTest, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = never_searched
@@ -429,7 +429,9 @@ def test_ref_to_an_object_that_is_pruned_meanwhile_is_refused(
 
 
 @pytest.mark.parametrize("error", [RepositoryNotFound("old"), Unavailable("no leader")])
-def test_a_failed_run_warns_unless_its_repository_has_moved(api, work, path, caplog, error):
+def test_failed_pack_consolidation_backs_off_and_warns_unless_its_repository_has_moved(
+    api, work, path, caplog, error
+):
     push_many(api, work, path, 1)
     edge = api.under_test.edge
     repository_id = api.under_test.do(edge.replica.reads.open(path)).repository_id

@@ -238,7 +238,7 @@ def test_only_periodic_scans_skip_a_prune_based_on_a_garbage_estimate(
     assert dead not in repository.view.packs
 
 
-def test_a_clean_repository_is_not_due_until_it_changes(repository):
+def test_pruned_repository_is_not_due_for_another_prune_until_it_changes(repository):
     repository.pass_days()
     repository.prune_automatically()
     repository.pass_days()

@@ -34,7 +34,9 @@ def propose(server, **body):
     server.do(server.core.propose(1, command, 10))
 
 
-def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, monkeypatch):
+def test_idle_cluster_clears_expired_deleted_repositories_and_then_writes_no_log_entries(
+    api, work, monkeypatch
+):
     monkeypatch.setattr(tombstone_watch, "_FEW", 0)
     server, core = api.under_test, api.under_test.core
     monkeypatch.setattr(retentions, "_PAGE", 2)
@@ -71,7 +73,7 @@ def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, m
     assert read(lambda s: s.execute("SELECT repository_id FROM refs").fetchall()) == [(source,)]
 
 
-def test_all_tombstones_are_searched_again_only_after_a_resumed_run(api, monkeypatch):
+def test_cleanup_rescans_all_deleted_repositories_only_after_resuming_midway(api, monkeypatch):
     monkeypatch.setattr(tombstone_watch, "_FEW", 0)
     server, job = api.under_test, api.under_test.edge.maintenance.retentions.job()
     for key in "ab":

@@ -239,7 +239,7 @@ def session_of(api, old):
     return caches.sessions.of(caches.folders.mirror_at(old.path))
 
 
-def test_readers_share_a_listing_that_began_after_they_arrived(api, old, cache):
+def test_readers_share_an_upstream_ref_listing_only_if_it_began_after_they_arrived(api, old, cache):
     cache()
     session, held, proceed = session_of(api, old), threading.Event(), threading.Event()
     old.asked.clear()

@@ -218,7 +218,7 @@ def test_read_writes_no_log_entry_if_eviction_is_off_or_there_is_no_quorum(cache
     propose.assert_not_called()
 
 
-def test_copy_marked_for_eviction_gets_no_new_lease(cache):
+def test_lease_of_a_cached_repository_marked_for_eviction_is_not_renewed(cache):
     cache.follow()
     cache.add("a", is_evicted=True)
     marked = cache.mirror("a")

@@ -134,7 +134,9 @@ def test_pull_mirror_gets_read_only_tokens_without_restarting_its_downloads(
     assert capsys.readouterr().out == f"{old.path} has a new token\n" * 2
 
 
-def test_a_folder_gets_a_token_for_all_repositories(api, old, github, admin, refresh, team):
+def test_folder_mirror_gets_a_read_token_for_all_repositories(
+    api, old, github, admin, refresh, team
+):
     url = old.served.url("").rstrip("/")
     admin.mirrors.add(f"{team}/", url, "pull")
     for _ in range(2):

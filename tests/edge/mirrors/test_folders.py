@@ -223,7 +223,7 @@ def test_push_between_creating_the_repository_and_its_mirror_is_kept(api, old, f
         assert {MAIN, "refs/heads/own"} <= refs_of(old.here).keys()
 
 
-def test_a_quota_limits_the_repositories(old, follow, team):
+def test_repository_count_quota_stops_a_folder_mirror_from_creating_more_mirrors(old, follow, team):
     follow()
     old.client.repositories.create(f"{team}/own")
     old.client.rules.set(f"{team}/", "*", max_repositories=1)
@@ -312,7 +312,7 @@ def test_http_sends_keepalives_during_the_first_sync(old, follow, tmp_path, monk
     assert "(503)" in done.stderr if fails else old.first in done.stdout
 
 
-def test_readers_get_a_warning_after_the_folder_was_removed(old, follow, team, tmp_path):
+def test_clone_warns_of_stale_refs_after_the_folder_mirror_was_removed(old, follow, team, tmp_path):
     follow()
     git("clone", old.here, str(tmp_path / "a"))
     old.client.mirrors.remove(f"{team}/")
@@ -395,7 +395,7 @@ def test_missing_lfs_files_can_be_accepted_for_one_repository(old, follow):
     assert advance(old) == refs_of(old.here)[MAIN]
 
 
-def test_only_a_cache_may_evict(follow):
+def test_evict_option_is_refused_for_a_folder_mirror_that_is_not_a_cache(follow):
     with pytest.raises(errors.InvalidArgument, match="only for a cache"):
         follow(evict=True)
 
@@ -433,7 +433,7 @@ def test_the_next_reader_finishes_an_interrupted_deletion(api, old, follow):
     assert refs_of(old.here) == refs_of(old.url)
 
 
-def test_the_next_run_finishes_an_interrupted_deletion(api, old):
+def test_next_scheduled_sync_finishes_an_interrupted_mirror_deletion(api, old):
     old.follow(interval_s=1)
     delete_without_release(api, old)
     eventually(lambda: not list(old.client.mirrors.list()))
@@ -593,7 +593,7 @@ def test_retry_after_applies_to_all_repositories_that_share_the_credential(
     assert advance(old) == refs_of(old.here)[MAIN]
 
 
-def test_a_first_clone_reuses_an_idle_process(api, old, follow, team, monkeypatch):
+def test_first_clone_of_a_mirror_reuses_an_idle_fetch_process(api, old, follow, team, monkeypatch):
     monkeypatch.setattr(fetching, "_REUSED_S", 3600)
     follow()
     assert listing(api, f"{team}/missing").status == 404
@@ -660,7 +660,9 @@ def test_refuse_stale_fails_only_the_readers_of_a_refused_ref(api, old, follow, 
 
 
 @pytest.mark.parametrize("refuse_stale", [False, True])
-def test_a_clone_without_the_default_branch_fails(old, follow, tmp_path, refuse_stale):
+def test_clone_fails_if_the_default_branch_could_not_be_mirrored(
+    old, follow, tmp_path, refuse_stale
+):
     follow(refuse_stale=refuse_stale)
     spoil(old, "main")
     done = git("clone", old.here, str(tmp_path / "a"), check=False)

@@ -150,7 +150,7 @@ def test_repository_too_large_for_the_quota_causes_no_eviction_or_repeated_downl
     assert cache.stored() == "asha1"
 
 
-def test_full_cache_with_a_stored_credential_proxies_nothing_and_keeps_sole_copies(
+def test_full_cache_with_a_stored_credential_does_not_proxy_or_evict_what_the_forge_lost(
     cache, old, a_minute_passes
 ):
     cache.add(evict=True, decides=False, max_repositories=2)

@@ -184,7 +184,9 @@ def test_accepting_missing_lfs_files_does_not_cover_files_lost_later(old, cli):
     assert cli("sync", old.path).exit_code == 7
 
 
-def test_a_new_push_mirror_sends_the_files_of_commits_that_the_remote_has(api, old, pushing):
+def test_new_push_mirror_uploads_lfs_files_of_commits_that_the_remote_already_has(
+    api, old, pushing
+):
     pushing.push({"a.bin": pointer(b"old")})
     old.work.git("push", WITHOUT_FILES, api.under_test.url(f"{old.path}-copy"), "main")
     pushing.here.upload(b"old")

@@ -274,7 +274,7 @@ def test_server_error_for_one_file_of_a_batch_is_not_reported_as_a_missing_file(
         ("app.git/info/lfs/objects", True, "", {""}),
     ],
 )
-def test_a_link_gets_the_credential_only_if_git_lfs_would_send_it(
+def test_lfs_download_url_gets_the_credential_only_if_git_lfs_would_send_it(
     client, forge, path, place, is_authenticated, wants, sent
 ):
     def check(handler):
@@ -375,7 +375,9 @@ def test_the_text_of_a_refusal_is_shown(client, forge, path, status):
 
 
 @pytest.mark.parametrize("on_demand", [True, False])
-def test_a_refused_credential_is_paused_for_all_its_mirrors(api, client, forge, team, on_demand):
+def test_credential_refused_by_the_forge_pauses_requests_of_all_mirrors_that_use_it(
+    api, client, forge, team, on_demand
+):
     def is_served(name):
         url = api.under_test.url(f"{team}/{name}")
         return git("ls-remote", url, check=False, timeout_s=30).returncode == 0

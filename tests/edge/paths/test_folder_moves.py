@@ -650,7 +650,7 @@ def test_revocation_by_an_older_node_in_only_one_folder_blocks_the_move(
     assert not grants(api, new)
 
 
-def test_used_or_nested_target_is_refused(api, client, old):
+def test_move_to_a_folder_in_use_or_nested_with_the_source_is_refused(api, client, old):
     with_rule, with_grant, with_deleted, with_one = (unique("used") + "/" for _ in range(4))
     client.rules.set(f"{with_rule}sub/", "main", no_force=True)
     add_user(api, "read", with_grant)
@@ -730,7 +730,9 @@ def test_deleted_repository_keeps_its_protection(api, client, old, new):
     assert not can_fetch(api, f"{old}app", user.token)
 
 
-def test_deleted_leftover_of_a_refused_restore_does_not_need_allow_losses(client, old, new):
+def test_move_does_not_warn_of_the_deleted_temporary_repository_of_a_refused_restore(
+    client, old, new
+):
     unfinished = f"{old}.restoring-{'a' * 12}-{'b' * 12}"
     client.repositories.create(unfinished)
     client.repositories.delete(unfinished)

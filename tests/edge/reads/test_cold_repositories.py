@@ -102,7 +102,7 @@ def test_a_node_that_never_had_the_packs_loads_them_once_for_its_tags(tmp_path, 
             evict(server, "a/b")
 
 
-async def test_a_flood_of_loads_does_not_queue_before_another_users_load(tmp_path):
+async def test_one_users_flood_of_cold_storage_loads_does_not_block_another_users_load(tmp_path):
     core, asked, tasks = mock.Mock(), [], []
     loads = Loads(core, tmp_path, expects_tier=True)
     core.load = lambda request, _: asked.append(request.repository_id) or asyncio.Event().wait()
@@ -155,7 +155,9 @@ async def test_stale_tier_check_does_not_disable_loading_after_an_eviction(tmp_p
 
 
 @pytest.mark.parametrize("version", [0, 2])
-def test_a_clone_shows_the_progress_of_its_load(server, tier, cold, tmp_path, version):
+def test_clone_shows_the_progress_of_loading_from_cold_storage(
+    server, tier, cold, tmp_path, version
+):
     tier.is_slow = True
     command = ["git", "-c", f"protocol.version={version}", "clone", "--progress", server.url(cold)]
     with subprocess.Popen(

@@ -134,7 +134,9 @@ def test_distant_node_refreshes_its_access_state_in_the_background(server, count
         eventually(lambda: server.edge.replica.states.confirmations.fresh_until > later)
 
 
-def test_a_lagging_node_delays_only_the_repositories_that_it_lacks(api, server, count, path):
+def test_lagging_node_delays_reads_only_of_repositories_it_has_not_caught_up_on(
+    api, server, count, path
+):
     large, core = f"{path}-large", server.core
     repository_id = create(api, f"{large}-before")
     rename(api, f"{large}-before", large)

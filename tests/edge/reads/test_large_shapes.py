@@ -290,7 +290,9 @@ def test_changes_and_background_jobs_read_no_large_object(
 
 
 @pytest.mark.parametrize("shape", [Shape(repeats=10), Shape(depth=1000)], ids=["repeated", "deep"])
-def test_endless_or_deep_folders_are_listed_by_workers(api, client, tmp_path, measure, shape):
+def test_listing_files_of_a_git_bomb_or_deep_tree_bounds_memory_and_event_loop_time(
+    api, client, tmp_path, measure, shape
+):
     path = f"folders-{shape.depth}"
     pushed(client, tmp_path, path, shape)
     client.blobs.file(path, "new/file")  # with open packs, a read begins on the event loop
@@ -374,7 +376,9 @@ def test_webhook_is_delivered_without_commits_if_listing_them_takes_too_long(api
     assert (body["forced"], body["commits"], body["head_commit"]["id"]) == (False, [], new)
 
 
-def test_many_refs_are_loaded_as_a_long_read_and_sent_in_parts(api, client, tmp_path, monkeypatch):
+def test_huge_ref_advertisement_is_loaded_as_a_long_running_read_and_sent_in_parts(
+    api, client, tmp_path, monkeypatch
+):
     node = api.under_test
     pushed(client, tmp_path, "mirror", Shape(refs=300))
     expected = refs_of(node.url("mirror"))
@@ -394,7 +398,9 @@ def test_many_refs_are_loaded_as_a_long_read_and_sent_in_parts(api, client, tmp_
     assert long_reads.get() > before
 
 
-def test_a_clone_of_300_000_refs_is_allowed_and_is_a_long_read(api, client, tmp_path):
+def test_clone_with_300_000_wants_succeeds_and_is_scheduled_as_a_long_running_read(
+    api, client, tmp_path
+):
     node = api.under_test
     pushed(client, tmp_path, "gerrit", Shape(refs=300))
     refs = refs_of(node.url("gerrit"))

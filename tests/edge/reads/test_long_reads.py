@@ -158,7 +158,7 @@ def test_users_second_long_read_is_preempted_for_another_user(api, start):
     assert (first.starts, second.starts) == (1, 2)
 
 
-def test_repositories_of_one_user_alternate_while_another_user_holds_a_thread(api, start):
+def test_one_users_long_reads_alternate_between_repositories_while_another_user_reads(api, start):
     first, other = start("forge", "large"), start("ada", "large")
     runs(first, other)
     same, different = start("forge", "large"), start("forge", "other")

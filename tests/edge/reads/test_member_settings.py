@@ -36,7 +36,7 @@ def member_has(server, **safeguards):
     server.do(server.edge.base.member_settings.refresh())
 
 
-def test_a_ref_is_hidden_for_as_long_as_a_member_hides_it(server, work, path):
+def test_ref_is_hidden_as_long_as_any_cluster_members_config_hides_it(server, work, path):
     def push(ref):
         return work.git("push", server.url(path), f"HEAD:{ref}", check=False)
 

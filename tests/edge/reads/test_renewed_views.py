@@ -57,7 +57,7 @@ def test_view_refresh_after_a_push_reads_only_the_new_pack_row_and_changed_ref(
     assert len(view.pack_digests) == 1
 
 
-def test_a_detached_head_does_not_become_a_ref(
+def test_detached_head_is_advertised_only_once_after_a_view_refresh(
     api: Api, work: WorkTree, path: str, many_branches: str
 ) -> None:
     request = ref_pb2.SetHeadRequest(

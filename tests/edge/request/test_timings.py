@@ -161,7 +161,7 @@ def test_clone_timings_report_the_wait_for_a_worker(api, pushed, lines, tmp_path
         assert observed(api, "fetch", phase) > 0
 
 
-def test_calls_and_lfs_transfers_have_phases(api, client, pushed, lines):
+def test_api_calls_and_lfs_transfers_log_the_timings_of_their_phases(api, client, pushed, lines):
     tip = client.refs.get(pushed, "refs/heads/main").oid
     client.refs.update(pushed, [RefUpdate("refs/heads/new", tip, expected_oid=None)])
     lines(having="commit", via="grpc", path=pushed, outcome="applied")

@@ -44,7 +44,7 @@ def test_an_unsupported_cipher_is_refused_with_the_choices(name):
 
 
 @needs_openssh
-def test_a_client_is_offered_only_the_configured_lists(tmp_path):
+def test_client_negotiates_only_the_configured_cipher_mac_and_key_exchange(tmp_path):
     make_key(key := tmp_path / "key")
     (tmp_path / "tokens.toml").touch(0o600)
     (tmp_path / "tokens.toml").write_text('admin = "a-token-of-sufficient-length"')

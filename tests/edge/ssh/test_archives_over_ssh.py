@@ -52,7 +52,7 @@ def contents(data):
         ("main", ".", "z"),
     ],
 )
-def test_the_files_are_those_of_a_local_archive(ssh, work, pushed, arguments):
+def test_remote_archive_has_the_same_files_as_a_local_git_archive(ssh, work, pushed, arguments):
     ours = remote(ssh, pushed, *arguments)
     assert ours.returncode == 0, ours.stderr
     local = subprocess.run(

@@ -92,7 +92,7 @@ def test_a_clone_without_blobs_gets_them_when_they_are_read(
     assert shown == "x" * 100_000
 
 
-def test_missing_objects_can_be_fetched_by_their_ids(
+def test_blobs_missing_from_a_partial_clone_can_be_fetched_by_oid(
     ssh: SshUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     """Ahead of their use, as many at a time as a script finds."""
@@ -109,7 +109,7 @@ def test_missing_objects_can_be_fetched_by_their_ids(
     assert "?" not in git("rev-list", "--objects", "--missing=print", "HEAD", cwd=target).stdout
 
 
-def test_a_refused_push_is_reported_as_over_http(
+def test_refused_push_over_ssh_exits_with_1_and_shows_the_reason(
     ssh: SshUnderTest, work: WorkTree, path: str
 ) -> None:
     environment = with_key(ssh.keys["write"])
@@ -198,7 +198,7 @@ def test_refused_want_ends_the_session_during_negotiation(
     assert b"ERR upload-pack: not our ref " + b"1" * 40 in told
 
 
-def test_a_failed_pack_ends_the_session_of_a_client_without_side_band(
+def test_failure_to_build_a_pack_ends_a_fetch_without_side_band_with_no_error_text(
     ssh: SshUnderTest, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client would take the text of an error for a part of the pack."""

@@ -61,7 +61,9 @@ def test_a_ca_key_in_utf16_gives_the_same_host_keys(tmp_path: Path) -> None:
     assert offered(private(tmp_path / "a", converted)) == offered(private(tmp_path / "b", pem))
 
 
-def test_derived_keys_never_change_and_an_old_ca_gets_ecdsa_only_on_request(tmp_path: Path) -> None:
+def test_derived_host_keys_are_stable_and_an_old_ca_derives_an_ecdsa_key_only_if_configured(
+    tmp_path: Path,
+) -> None:
     """Clients remember the keys: another derivation would lock them out."""
     key = ec.derive_private_key(12345678901234567890, ec.SECP256R1())
     ca_key = private(tmp_path / "ca", key_pem(key))

@@ -109,7 +109,7 @@ def test_each_request_is_authorized_and_an_oid_gives_no_access_to_other_reposito
     assert told[1].startswith("status 404")
 
 
-def test_locks_have_one_owner_and_come_in_pages(ssh, path):
+def test_lfs_locks_are_exclusive_and_their_list_is_paginated(ssh, path):
     locks = ask("lock", "path=a b"), ask("lock", "path=c")
     _, first, _, page = session(
         ssh, "write", path, "upload", batch(), *locks, ask("list-locks", "limit=1")

@@ -139,7 +139,7 @@ def test_idle_connections_are_limited_and_do_not_block_logins(
     eventually(lambda: small.logins("refused") - refused == 4, what="the others have left")
 
 
-def test_logins_max_connections_can_log_in_concurrently(tmp_path: Path) -> None:
+def test_server_accepts_as_many_concurrent_connections_as_logins_max_allows(tmp_path: Path) -> None:
     """A CI farm connects all at once, and asyncssh has a lower limit of its own."""
     with running_ssh(tmp_path, logins_max=150) as ssh, contextlib.ExitStack() as stack:
         for _ in range(150):

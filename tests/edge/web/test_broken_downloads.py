@@ -146,7 +146,9 @@ def test_wget_never_saves_a_damaged_file(stored, was_checked, tmp_path):
 
 @pytest.mark.parametrize("size", [100_000, 1_000_000, LARGE_BYTES])
 @pytest.mark.parametrize("kind", ["lfs", "blob"])
-def test_a_damaged_file_fails_before_its_first_byte(api, work, path, kind, size):
+def test_download_of_a_corrupt_file_gets_500_before_any_content_is_sent(
+    api, work, path, kind, size
+):
     stored = Stored(api.under_test, work, path, kind, size)
     stored.flip()
 
@@ -157,7 +159,7 @@ def test_a_damaged_file_fails_before_its_first_byte(api, work, path, kind, size)
     assert stored.get().body == stored.content
 
 
-def test_damage_after_the_check_is_never_sent(stored):
+def test_bytes_corrupted_after_a_file_passed_its_hash_check_are_never_sent(stored):
     assert stored.get().body == stored.content
     stored.flip()
 
@@ -197,7 +199,7 @@ def test_file_is_hashed_once_and_not_for_head_304_or_416_responses(stored, hashe
 
 
 @pytest.mark.parametrize("size", [100_000, 1_000_000])
-def test_the_lfs_protocols_url_gives_curl_no_damaged_byte(api, work, path, size):
+def test_curl_download_of_a_corrupt_lfs_object_fails_until_it_is_repaired(api, work, path, size):
     stored = Stored(api.under_test, work, path, "lfs", size)
     stored.raw = f"/{path}.git/info/lfs/objects/{oid(stored.content).hex()}"
     middle = size // 2
@@ -244,7 +246,9 @@ def test_next_request_resumes_the_hash_check_of_a_disconnected_client(stored, ha
     assert sum(hashed) == LARGE_BYTES
 
 
-def test_wget_does_not_join_a_damaged_archive_with_a_repaired_one(api, work, path, tmp_path):
+def test_wget_resuming_an_archive_across_a_repair_fails_or_gets_intact_content(
+    api, work, path, tmp_path
+):
     """wget keeps what it has, even if the answer to its `Range` is the whole archive."""
     stored = Stored(api.under_test, work, path, "lfs")
     stored.flip()

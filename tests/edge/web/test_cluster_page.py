@@ -49,7 +49,9 @@ def test_the_page_refreshes_itself_until_it_is_paused(api):
     assert "Refresh" not in browser.get(paused).headers
 
 
-def test_many_tabs_ask_the_other_nodes_once(api, monkeypatch):
+def test_repeated_page_loads_share_one_query_for_the_running_requests_of_all_nodes(
+    api, monkeypatch
+):
     edge, asked = api.under_test.edge, []
     browser = signed_in(api, add_user(api, "admin").token)
     api.under_test.do(edge.health.health_watch.check())

@@ -178,7 +178,9 @@ def test_huge_folder_is_paginated(get):
     assert [page.text.count("/blob/main/many/") for page in (first, second)] == [1000, 1]
 
 
-def test_a_page_comes_without_the_parts_that_take_too_long(get, commits, monkeypatch):
+def test_page_omits_last_commits_highlighting_and_markdown_rendering_if_they_time_out(
+    get, commits, monkeypatch
+):
     with monkeypatch.context() as patched:
         patched.setattr(last_commits, "_SEARCH_S", 0)
         assert "first" not in row_of(get("tree/old/one/docs/info"), "refs")
@@ -403,7 +405,9 @@ def test_raw_file_in_a_submodule_requires_read_access_to_the_submodule(api, comm
     assert browser.get(f"/{path}.git/raw/main/shop/app.py").text == FILES["app.py"]
 
 
-def test_only_a_picture_is_served_in_place_of_its_symbolic_link(api, get, work, path):
+def test_raw_url_follows_a_symlink_only_to_an_image_and_otherwise_returns_the_link_target(
+    api, get, work, path
+):
     kept = {"plain": "art/a.png", "out.png": "../a.png", "loop.png": "loop.png", "dir.png": "art"}
     for name, target in {"logo.png": "plain", **kept}.items():
         os.symlink(target, work.path / name)
@@ -457,7 +461,7 @@ def test_git_applies_the_patches_of_commits_and_comparisons(api, get, work, path
         assert work.git("log", *log, "again").stdout == work.git("log", *log, "main").stdout
 
 
-def test_a_patch_that_would_lack_a_file_is_refused(get, commits):
+def test_diff_download_gets_413_if_a_file_exceeds_the_diff_size_limit(get, commits):
     refused = get(f"commit/{commits[0]}.diff")
     assert (refused.status, "exceeds api.diff_file_bytes_max" in refused.text) == (413, True)
 

@@ -138,7 +138,7 @@ def test_revision_in_a_url_resolves_as_in_git_rev_parse(site, text, revision):
     assert listed(site.get(f"commits/{text}"))[0] == site.git("rev-parse", revision)[0]
 
 
-def test_a_walk_that_takes_too_long_ends_with_a_message(api, site, monkeypatch):
+def test_history_page_that_times_out_names_the_timeout_setting(api, site, monkeypatch):
     monkeypatch.setattr(history_reads, "_BUDGET", 0)
     monkeypatch.setattr(history_reads, "_BUDGET_AT_ONCE", 0)
     limits = api.under_test.edge.config.api
@@ -198,7 +198,7 @@ def test_diff_is_highlighted_in_the_context_of_the_whole_file(api, site, work, p
     assert rows["R13"].endswith("x…")
 
 
-def test_a_diff_does_not_wait_again_for_busy_workers(site, monkeypatch):
+def test_reloaded_diff_page_does_not_retry_highlighting_after_workers_were_busy(site, monkeypatch):
     monkeypatch.setattr(file_texts, "optional_answer", busy := AsyncMock(return_value=None))
     for _ in range(2):
         assert "1 file changed" in words(site.get("commit/main~17"))
@@ -321,7 +321,7 @@ def test_an_empty_sha256_repository_has_pages_before_and_after_its_first_push(ap
         assert listed(site.get(f"/new.git/commits/{name}/file.txt")) == [oid]
 
 
-def test_versions_sort_across_spellings_and_after_their_prereleases():
+def test_version_tags_sort_numerically_with_any_v_prefix_and_prereleases_first():
     names = b"1.1.1 1.1.1a v7.4.3 9.1.dev0 9.1a1 v9.1-beta.2 9.1.RC1 9.1rc2 9.1 9.1.1 V10.0"
     tags = [b"refs/tags/" + name for name in names.split()]
     assert sorted(tags, key=version_key, reverse=True) == tags[::-1]

@@ -85,7 +85,7 @@ def test_line_link_shows_markdown_source_which_stays_after_clearing_the_selectio
     assert (numbers(cleared), marked(cleared)) == ([1, 2, 3], {})
 
 
-def test_a_long_parameter_is_not_repeated_on_each_line(get):
+def test_long_query_parameter_is_not_copied_into_the_line_links(get):
     value = "z" * 50
     page = get(f"blob/main/a.txt?plain={value}&text={value}&lfs={value}")
     assert (numbers(page)[-1], value in page.text) == (9, False)
@@ -118,7 +118,7 @@ def test_huge_selected_line_is_still_truncated(get):
     assert "lines 1 to 1. The longest lines are truncated. See the whole file." in page.words()
 
 
-def test_a_range_across_two_parts_is_on_one_page(get):
+def test_line_range_across_a_page_boundary_of_a_large_file_is_shown_on_one_page(get):
     assert list(marked(get("blob/main/large/many?lines=19998-20003"))) == [*range(19_998, 20_004)]
     assert min(marked(get("blob/main/large/many?lines=2-25000"))) == 2
 
@@ -167,7 +167,7 @@ def test_a_match_is_highlighted_also_late_in_its_line(get, query, match):
     assert "\\x" not in page.text
 
 
-def test_a_search_names_a_missing_folder(get):
+def test_search_in_a_missing_folder_gets_404_with_an_explanation(get):
     for folder, words in (("nowhere", "has no folder"), ("*.md", "without wildcards")):
         for kind in ("text", "names"):
             page = get(f"search?q=a&in={kind}&path={folder}")

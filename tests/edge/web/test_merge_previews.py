@@ -101,7 +101,9 @@ def files_of(shown) -> list[str]:
 @pytest.mark.parametrize("is_in_worker", [False, True])
 @pytest.mark.parametrize("start", ["/whole.git/compare/main...", "/app.git/compare/main...fork:"])
 @pytest.mark.parametrize("branch", ["crossed", "renamed"])
-def test_a_comparison_shows_what_gits_merge_changes(site, monkeypatch, branch, start, is_in_worker):
+def test_compare_page_shows_the_changes_that_git_merge_would_make(
+    site, monkeypatch, branch, start, is_in_worker
+):
     if is_in_worker:
         monkeypatch.setattr("quorepo.rpc.edge.reads.history._BUDGET", -1)
     merged = site.work.git("merge-tree", "--write-tree", "main", branch).stdout.strip()
@@ -136,7 +138,7 @@ def test_viewing_a_merge_preview_stores_no_objects(site):
     assert not any(bytes.fromhex(blob) in path.read_bytes() for path in site.data.rglob("*.idx"))
 
 
-def test_an_ordinary_branch_gets_no_warning(site):
+def test_preview_of_a_cleanly_merging_branch_shows_no_warning(site):
     shown = site.get("main...plain")
     assert files_of(shown) == ["README"]
     assert "View file" in shown.text
@@ -149,7 +151,7 @@ def test_file_version_that_exists_only_in_the_merge_links_to_the_base_version(si
     assert "View old file" in site.get("main...renamed").text
 
 
-def test_conflicts_and_several_bases_are_named(site):
+def test_preview_warns_of_conflicts_and_multiple_merge_bases(site):
     shown = site.get("main...conflicting")
     assert re.search(rf"{INCOMPLETE}: the merge has \d conflicts?, .* 2 merge bases", words(shown))
     assert "README" in files_of(shown)
@@ -159,7 +161,7 @@ def test_conflicts_and_several_bases_are_named(site):
     assert INCOMPLETE not in site.get("main..conflicting").text
 
 
-def test_the_warnings_of_a_merge_are_shown(site):
+def test_preview_warns_of_files_in_moved_folders_case_collisions_and_breaking_clones(site):
     moved = words(site.get("folder...adds"))
     assert re.search(r"1 conflict.*/new.txt or dir/new.txt ?: new in a moved folder", moved)
     assert re.search("before you merge: .*'readme'", words(site.get("main...two-cases")))
@@ -167,7 +169,7 @@ def test_the_warnings_of_a_merge_are_shown(site):
     assert "before you merge" not in words(site.get("main...plain"))
 
 
-def test_a_page_says_if_its_trial_merge_differs_from_the_previous_pages(site, monkeypatch):
+def test_next_page_of_a_preview_warns_of_missed_files_if_its_merge_times_out(site, monkeypatch):
     monkeypatch.setattr(history_pages, "_FILES_MAX", 1)
     following = site.get("main...crossed").link("Next files")
     assert "you may miss files" not in site.get(following).text

@@ -94,7 +94,9 @@ def test_a_session_says_that_it_has_expired(api, outsider, monkeypatch):
     assert "has ended" not in outsider.get("/-/sign-in").text
 
 
-def test_only_a_wrong_credential_counts_as_an_error(api, outsider, path):
+def test_wrong_credential_increments_the_error_metric_and_a_missing_one_does_not(
+    api, outsider, path
+):
     def counted() -> float:
         registry = api.under_test.edge.base.metrics.registry
         return registry.get_sample_value("quorepo_edge_errors_total", {"reason": "UNAUTHENTICATED"})

@@ -61,7 +61,7 @@ def test_a_document_warns_of_invisible_characters_that_it_does_not_render(get, p
     assert "Invisible char" not in get("blob/main/a.md").text
 
 
-def test_a_tag_has_its_own_date_tagger_and_text(get, push, work):
+def test_tag_list_shows_the_date_tagger_and_message_of_an_annotated_tag(get, push, work):
     commit = work.commit("Old work", {"a": "a"})
     signature = "-----BEGIN PGP SIGNATURE-----\nsigned\n-----END PGP SIGNATURE-----\n"
     tags = {

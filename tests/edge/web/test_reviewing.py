@@ -128,7 +128,7 @@ def test_reader_of_only_the_fork_or_only_the_source_learns_nothing_of_the_other(
         assert "Forked" not in front
 
 
-def test_a_comparison_gives_only_what_a_fetch_from_the_fork_would(site):
+def test_comparison_with_a_fork_shows_only_commits_that_the_user_could_fetch_from_it(site):
     writer, user = site.reader_of("team/app", FORK, role="write")
     assert writer.get(COMPARISON).status == 200
     assert writer.get(COMPARISON.replace(":fix", ":private/x")).status == 404

@@ -86,7 +86,9 @@ def listed(shown):
     [b"info/refs", b"git-upload-pack", b"x.git/info/refs", b"bundles/a", b"info/lfs/locks",
      b"objects/HEAD", b"a\n%2F \xff?#"],
 )  # fmt: skip
-def test_a_file_may_have_any_name(outsider, public, name):
+def test_file_name_with_special_characters_reaches_the_page_handler_unchanged(
+    outsider, public, name
+):
     shown = outsider.get(f"/{public}.git/echo/main/{quote(name)}?service=git-upload-pack&q=%FF+a")
     assert shown.text == repr((public, b"main/" + name, b"\xff a"))
 

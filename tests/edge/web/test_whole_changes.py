@@ -84,7 +84,7 @@ def test_a_writer_can_finish_the_review_of_a_deleted_branch(admin, push, work, p
     assert admin.get(f"/{path}.git/compare/main...fix?at=main").status == 400
 
 
-def test_a_review_survives_the_rename_of_its_fork_for_those_who_may_read_it(
+def test_compare_url_with_a_renamed_forks_old_path_works_only_for_readers_of_the_fork(
     api, admin, push, work, path
 ):
     work.commit("root")
@@ -100,7 +100,7 @@ def test_a_review_survives_the_rename_of_its_fork_for_those_who_may_read_it(
 
 
 @pytest.mark.parametrize("page", ["commit/fix", "compare/main...fix"])
-def test_the_tabs_keep_the_reviewed_branch(admin, push, work, path, page):
+def test_search_tab_link_keeps_the_branch_being_reviewed(admin, push, work, path, page):
     work.commit("root")
     work.commit("change", {"a": "a\n"})
     push("HEAD~:refs/heads/main", "HEAD:refs/heads/fix")
@@ -143,7 +143,9 @@ def test_a_changed_picture_is_shown_before_and_after(api, admin, push, work, pat
     assert "oid sha256" in shown.words()
 
 
-def test_a_diff_says_that_it_skipped_renames_and_lines(api, admin, push, work, path, monkeypatch):
+def test_diff_page_says_when_it_skipped_rename_detection_or_a_large_files_line_count(
+    api, admin, push, work, path, monkeypatch
+):
     lines = "".join(f"line {number}\n" for number in range(20))
     work.commit("old", {"a": lines, "b": lines * 2})
     work.git("rm", "a", "b")
@@ -173,7 +175,7 @@ def test_a_change_late_in_a_long_line_is_shown(admin, push, work, path):
     assert "TWO" in admin.get(shown.link("Show more")).words()
 
 
-def test_the_raw_diff_has_the_change_that_no_page_shows(api, admin, push, work, path):
+def test_change_cut_from_a_very_long_line_is_in_the_linked_raw_diff(api, admin, push, work, path):
     line = " ".join(f"w{number}" for number in range(40_000))
     work.commit("old", {"a": line})
     work.commit("new", {"a": re.sub(r"\bw(10|20000|39990)\b", r"new\1", line)})

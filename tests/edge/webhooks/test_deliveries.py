@@ -130,7 +130,7 @@ def test_backlog_survives_a_dispatcher_restart_and_delays_no_other_webhook(
     assert {each.id for each in receiver.wait(1, 307)} == {taken[0].id} == {failing.id}
 
 
-def test_refused_event_blocks_later_events_of_its_repository_until_skipped(
+def test_event_refused_by_the_receiver_blocks_its_repositorys_later_events_until_skipped(
     api, client, team, receiver, push, monkeypatch
 ):
     folder = f"{team}/"
@@ -256,7 +256,7 @@ def test_a_leader_that_is_cut_off_stops_sending(api, client, team, receiver, pus
         until(lambda: not is_paused())
 
 
-def test_repeated_ref_options_all_apply_and_replace_keeps_unspecified_settings(
+def test_webhook_add_applies_every_ref_option_and_its_replace_option_keeps_other_settings(
     api, client, team, receiver, push, work, add
 ):
     folder, options = f"{team}/", "--ref main --ref heads/d* --event push --event repository"
@@ -318,7 +318,7 @@ def test_ping_to_a_closed_port_reports_connection_refused(client, team):
 
 
 @pytest.mark.parametrize("others_wait", [False, True])
-def test_new_leader_resumes_mid_push_unless_it_must_replay_an_earlier_push(
+def test_new_leader_redelivers_acknowledged_events_only_if_an_earlier_push_is_undelivered(
     api, client, team, receiver, push, work, others_wait
 ):
     folder, refused = f"{team}/", {"refs/heads/waits", "refs/heads/b3"}
@@ -368,7 +368,7 @@ def test_no_webhooks_rule_on_a_subfolder_suppresses_its_events(
     assert names(receiver.requests) == ["allowed"]
 
 
-def test_after_a_move_to_another_tenant_only_earlier_pushes_are_delivered(
+def test_webhook_gets_no_push_made_after_its_repository_moved_to_another_tenant(
     api, endpoint, team, receiver, push
 ):
     create(api, old := f"{team}/own/app")
@@ -469,7 +469,7 @@ def test_deleting_a_repository_does_not_expose_its_events_to_a_denied_webhook_ow
         assert not own.webhooks.deliveries(folder, roots)
 
 
-def test_skip_does_not_apply_to_another_webhook_with_the_same_id(
+def test_retried_skip_of_a_delivery_does_not_affect_another_webhook_with_the_same_id(
     api, client, endpoint, team, receiver, push, monkeypatch
 ):
     """The id follows from the request id, which is free again once the log has forgotten it."""

@@ -118,7 +118,9 @@ def test_idle_watchers_do_no_work_for_unrelated_changes_and_get_their_own_events
     assert all((got := events(call)[0]).kind == got.KIND_REPOSITORY_DELETED for call in calls)
 
 
-def test_an_idle_watcher_gets_the_events_of_a_new_group(api, client, team, watch):
+def test_idle_watcher_gets_events_that_its_user_may_read_after_joining_a_group(
+    api, client, team, watch
+):
     user = add_user(api)
     grant(api, f"@{team}", "read", f"{team}/")
     pass_others(api, [call := watch(user.token)])
@@ -217,7 +219,7 @@ def test_idle_watch_ends_when_its_access_is_revoked_or_expires(
 
 
 @pytest.mark.parametrize("source", ["file", "group"])
-def test_idle_watch_ends_when_its_file_user_or_group_grant_is_removed(
+def test_idle_watch_ends_when_its_user_leaves_the_users_file_or_a_group_grant_is_revoked(
     api, client, team, watch, source
 ):
     create(api, path := f"{team}/app")
@@ -290,7 +292,7 @@ def test_idle_webhooks_are_neither_reloaded_nor_checked(api, client, team, hooks
         assert not api.under_test.do(edge.replica.directory.many_rows(records.notable_states))
 
 
-def test_checkpoint_does_not_rewrite_idle_cursors_and_skips_no_event(
+def test_saving_delivery_progress_rewrites_no_idle_webhooks_cursor_and_skips_no_event(
     api, client, team, hooks, monkeypatch
 ):
     edge = api.under_test.edge

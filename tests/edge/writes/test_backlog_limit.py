@@ -29,7 +29,9 @@ def apply(server, **body):
     assert not server.do(server.core.propose(1, command, 5)).HasField("rejection")
 
 
-def test_all_uploads_are_refused_at_the_backlog_limit_until_it_drains(api, client, work, tmp_path):
+def test_pushes_and_lfs_uploads_are_refused_while_the_storage_tier_backlog_is_at_its_limit(
+    api, client, work, tmp_path
+):
     server = api.under_test
     url, lfs = server.url("app"), Lfs(server.address, "app")
     work.commit("before the tier", {"old": os.urandom(20_000)})

@@ -140,7 +140,7 @@ def test_retry_with_the_same_request_id_gets_the_original_result(api: Api, path:
 
 @pytest.mark.parametrize("lost", ["answers_lost", "transactions_lost"])
 @pytest.mark.parametrize("part", [1, 2, 3])
-def test_part_with_an_unknown_outcome_leaves_no_repository_and_a_retry_succeeds(
+def test_bundle_import_whose_log_entry_times_out_leaves_no_repository_and_can_be_retried(
     api: Api, path: str, before: Before, part: int, lost: str
 ) -> None:
     request_id = str(new_request_uuid())
@@ -234,7 +234,7 @@ def test_repository_created_concurrently_at_the_path_is_not_overwritten(
     assert not unfinished(api)
 
 
-def test_two_attempts_at_one_request_make_one_repository(
+def test_concurrent_attempts_at_one_bundle_import_create_one_repository(
     api: Api, path: str, before: Before
 ) -> None:
     """The client gave up waiting and sent it again, to another node, which was faster."""

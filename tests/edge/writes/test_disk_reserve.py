@@ -35,7 +35,7 @@ def test_push_to_a_full_disk_is_refused_with_the_name_of_the_reserve_setting(
     assert server.uploads() == []
 
 
-def test_reads_and_deletions_still_work_below_the_reserve(
+def test_clone_and_branch_deletion_work_when_free_space_is_below_the_reserve(
     server: EdgeUnderTest, work: WorkTree, request: pytest.FixtureRequest
 ) -> None:
     oid = work.commit("stored before", {"large": os.urandom(3_000_000)})
@@ -74,7 +74,7 @@ def test_a_push_that_would_eat_into_the_reserve_is_refused_while_it_arrives(
     work.git("push", "--quiet", server.url("disk/shrinks"), "main")
 
 
-def test_optimize_is_refused_below_the_reserve(
+def test_repo_optimize_is_refused_when_free_space_is_below_the_reserve(
     server: EdgeUnderTest, work: WorkTree, request: pytest.FixtureRequest
 ) -> None:
     from quorepo.storage.errors import StorageFull

@@ -85,7 +85,7 @@ def test_malformed_author_lines_of_well_known_projects_are_accepted(server, work
     )
 
 
-def test_star_policy_applies_unless_a_more_specific_pattern_matches():
+def test_wildcard_fsck_policy_applies_unless_a_more_specific_pattern_matches():
     section = GitSection(fsck={"*": {"hasDotgit": "warn"}, "a/*": {"hasDotgit": "ignore"}})
     severities = {path: section.fsck_policy(path).severity("hasDotgit") for path in ("a/b", "c")}
     assert severities == {"a/b": "ignore", "c": "warn"}

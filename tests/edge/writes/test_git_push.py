@@ -23,7 +23,7 @@ def test_a_push_creates_the_repository_and_a_clone_has_its_commits(
         assert (target / "dir/b.txt").read_text() == "b\n"
 
 
-def test_a_name_that_differs_from_another_only_in_case_is_created_with_a_warning(
+def test_push_creating_a_repository_that_differs_from_another_only_in_case_gets_a_warning(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     """Once: a push to it afterwards is one like any other."""
@@ -155,7 +155,9 @@ def test_refusals_of_the_state_machine_are_reported_per_ref(
     assert "new branch" in refused.stderr
 
 
-def test_head_follows_the_first_push(server: EdgeUnderTest, work: WorkTree, path: str) -> None:
+def test_first_push_without_main_points_head_at_master(
+    server: EdgeUnderTest, work: WorkTree, path: str
+) -> None:
     work.commit("first")
     work.git("push", server.url(path), "HEAD:refs/heads/zebra", "HEAD:refs/heads/master")
     shown = git("ls-remote", "--symref", server.url(path), "HEAD").stdout
@@ -316,7 +318,7 @@ def test_a_deleted_repository_is_created_again_by_a_push(
 
 
 @pytest.mark.parametrize("bad", ["a//b", ".git/x", "a/b.lock", "a.git/b"])
-def test_a_path_outside_the_namespace_is_a_bad_request(
+def test_push_to_a_malformed_repository_path_is_refused(
     server: EdgeUnderTest, work: WorkTree, bad: str
 ) -> None:
     work.commit("first")

@@ -82,7 +82,9 @@ def test_push_uses_protocol_v1_only_if_the_client_asks_for_it(
 
 
 @pytest.mark.parametrize("version", [0, 1, 2])
-def test_the_api_speaks_the_version_that_a_push_asks_for(tmp_path: Path, version: int) -> None:
+def test_receive_pack_api_advertises_protocol_v1_only_if_the_client_asks_for_it(
+    tmp_path: Path, version: int
+) -> None:
     header = transfer_pb2.TransferHeader(
         repository="r", advertise=True, git_protocol=f"version={version}"
     )
@@ -93,7 +95,7 @@ def test_the_api_speaks_the_version_that_a_push_asks_for(tmp_path: Path, version
     assert first.chunk.startswith(packet(b"version 1\n")) == (version == 1)
 
 
-def test_packs_of_git_have_deltas_by_offset(
+def test_git_push_uses_the_ofs_delta_capability(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     """`ofs-delta` is taken by the client's pack-objects, whose options a trace shows."""

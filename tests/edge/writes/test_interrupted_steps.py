@@ -204,7 +204,9 @@ def test_neither_an_interruption_nor_its_retry_exposes_a_restricted_repository(
             assert not access.push_tag(api, here, restricted.low.token)[0]
 
 
-def test_an_undeletion_keeps_the_restrictions_after_an_interrupted_deletion(api, restricted, team):
+def test_undeleted_repository_keeps_its_access_restrictions_if_its_deletion_was_interrupted(
+    api, restricted, team
+):
     request = restricted.delete(here := f"{team}/app")
     key = restricted.repositories.get(here).repository_id
     restricted.interrupt(request, next(at_every_step(api.under_test, "crash")))
@@ -221,7 +223,9 @@ def test_the_grants_of_an_interrupted_fork_pass_to_no_other_repository(api, rest
             assert access.can_fetch(api, here, "")
 
 
-def test_repeated_delete_frees_a_deleted_repositorys_path_but_not_a_reserved_one(api, client, path):
+def test_delete_frees_a_path_left_by_a_crashed_deletion_but_not_one_reserved_for_a_creation(
+    api, client, path
+):
     server, paths = api.under_test, Paths(api, client)
     repositories = server.edge.writes.repositories
     reserved = server.do(

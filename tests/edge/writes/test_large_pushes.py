@@ -92,7 +92,9 @@ def test_bad_object_aborts_replication_before_the_upload_ends(server, path, news
 
 
 @pytest.mark.parametrize("damaged_at", [-1, -2 * MIB, 2 * MIB])
-def test_a_damaged_pack_is_refused_like_a_small_one(server, path, damaged_at):
+def test_large_corrupt_pack_is_refused_with_a_checksum_error_and_leaves_no_files(
+    server, path, damaged_at
+):
     before, body = quarantined(server), bytearray(random_push(8)[0])
     body[damaged_at] ^= 1
     with stalled(server, path, body) as sending:
@@ -128,7 +130,7 @@ def test_streaming_pack_check_yields_to_a_job_waiting_for_memory(
         assert accepted in sending.finish().report()
 
 
-def test_the_workers_time_limit_counts_from_the_last_byte(server, path, monkeypatch):
+def test_worker_timeout_of_a_streamed_push_starts_at_its_last_byte(server, path, monkeypatch):
     verifier = server.edge.checks.verifier
     monkeypatch.setattr(
         verifier, "limits", dataclasses.replace(verifier.limits, worker_timeout_s=1e-9)

@@ -38,7 +38,9 @@ def test_rename_fork_undelete_import_and_push_refuse_invisible_characters(api, c
     assert "U+200B" in work.git("push", url, "main", check=False).stderr
 
 
-def test_existing_names_stay_valid(api, client, team, work, monkeypatch):
+def test_existing_repository_paths_with_trailing_spaces_stay_usable(
+    api, client, team, work, monkeypatch
+):
     repositories, old = client.repositories, f"{team}/x /a "
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(reads, "describe_invisible", lambda _: "")

@@ -110,7 +110,9 @@ def revision(api: Api, path: str) -> int:
     return counter
 
 
-def test_all_refs_are_set_and_the_first_part_brings_the_pack(api: Api, path: str) -> None:
+def test_push_split_into_log_entries_sets_all_refs_and_adds_its_pack_in_the_first(
+    api: Api, path: str
+) -> None:
     since = len(api.under_test.core.commands)
     assert push(api, path, commands(*CREATE_ALL) + PACK) == dict.fromkeys(TAGS, "ok")
     assert refs_of(api.under_test.url(path)) == dict.fromkeys(TAGS, OID)
@@ -219,7 +221,9 @@ def test_the_report_says_that_nothing_was_changed_only_before_the_first_part(
     assert (NOTHING_CHANGED in lines[0]) == (NOTHING_CHANGED in "".join(lines)) == (part == 1)
 
 
-def test_a_failed_retry_is_not_told_that_nothing_was_changed(api, path, monkeypatch):
+def test_failed_retry_of_an_applied_push_does_not_claim_that_nothing_was_changed(
+    api, path, monkeypatch
+):
     request_id, body = str(new_request_uuid()), commands(*CREATE_ALL) + PACK
     assert push(api, path, body, request_id) == dict.fromkeys(TAGS, "ok")
 
@@ -261,7 +265,7 @@ def test_a_push_that_is_verified_again_does_not_recreate_a_deleted_repository(
     assert not api.call(api.repositories.CheckRepositoryExists, exists).exists
 
 
-def test_no_ref_is_skipped_if_another_node_has_committed_shorter_parts(
+def test_split_push_skips_no_ref_if_another_node_committed_it_with_fewer_refs_per_entry(
     api: Api, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     core = api.under_test.core
@@ -283,7 +287,7 @@ def test_no_ref_is_skipped_if_another_node_has_committed_shorter_parts(
     assert revision(api, path) == 4
 
 
-def test_expired_first_attempt_is_reported_as_clock_skew(
+def test_push_rejected_as_expired_on_its_first_attempt_is_reported_as_clock_skew(
     api: Api, work: WorkTree, path: str, before: Callable[..., None]
 ) -> None:
     def expire() -> None:
@@ -371,7 +375,7 @@ def test_directory_file_ref_conflicts_are_refused_across_parts(api: Api, path: s
     assert told == dict.fromkeys(TAGS, "ok")
 
 
-def test_an_atomic_push_is_one_entry_or_refused_by_the_limit(api: Api, path: str) -> None:
+def test_atomic_push_over_the_ref_limit_is_refused_instead_of_split(api: Api, path: str) -> None:
     since = len(api.under_test.core.commands)
     atomic = CAPABILITIES + " atomic"
     (refused,) = report(api, path, commands(*CREATE_ALL, capabilities=atomic) + PACK)

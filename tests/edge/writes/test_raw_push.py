@@ -127,7 +127,7 @@ def test_a_pack_with_a_missing_object_is_refused(
     assert not exists(server, path)
 
 
-def test_a_branch_to_a_blob_is_refused(server: EdgeUnderTest, path: str) -> None:
+def test_pointing_a_branch_at_a_blob_is_refused(server: EdgeUnderTest, path: str) -> None:
     body = commands(f"{ZERO} {blob_id(BLOB)} refs/heads/main") + pack(blob_entry(BLOB))
     assert "non-commit object" in push(server, path, body).report()[0]
 
@@ -179,7 +179,9 @@ def test_invalid_ref_name_is_refused_and_other_refs_are_updated(
     assert report[2] == f"ok {TAG_REF}"
 
 
-def test_one_bad_name_in_an_atomic_push_stops_all(server: EdgeUnderTest, path: str) -> None:
+def test_one_invalid_ref_name_fails_all_refs_of_an_atomic_push(
+    server: EdgeUnderTest, path: str
+) -> None:
     bad = f"{ZERO} {blob_id(BLOB)} refs/heads/a..b"
     capabilities = "report-status side-band-64k atomic"
     body = commands(CREATE, bad, capabilities=capabilities) + pack(blob_entry(BLOB))
@@ -188,7 +190,7 @@ def test_one_bad_name_in_an_atomic_push_stops_all(server: EdgeUnderTest, path: s
     assert not exists(server, path)
 
 
-def test_deletions_carry_no_pack(server: EdgeUnderTest, path: str) -> None:
+def test_push_that_only_deletes_a_ref_needs_no_pack(server: EdgeUnderTest, path: str) -> None:
     push(server, path, GOOD)
     answer = push(server, path, commands(f"{blob_id(BLOB)} {ZERO} {TAG_REF}"))
     assert answer.report() == ["unpack ok", f"ok {TAG_REF}"]
@@ -220,7 +222,7 @@ def test_an_empty_pack_and_a_flush_create_a_ref(server, path):
     assert push(server, path, body).report() == ["unpack ok", "ok refs/tags/again"]
 
 
-def test_a_client_that_asks_for_no_report_still_gets_its_failures(server, path):
+def test_client_without_report_status_gets_push_failures_as_err_packets(server, path):
     body = commands(CREATE, capabilities="") + pack(blob_entry(BLOB))
     assert b"ERR pack is corrupted" in push(server, path, body[:-1] + b"?").body
     server.core.answers_lost = 1

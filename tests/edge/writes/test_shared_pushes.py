@@ -257,7 +257,7 @@ def test_after_a_lost_response_each_batched_push_gets_its_own_result(server, app
 
 
 @pytest.mark.parametrize("is_applied", [True, False])
-def test_a_failed_retry_has_an_unknown_outcome_unless_the_shared_entry_was_rejected(
+def test_batch_that_loses_its_leader_reports_an_unknown_outcome_only_if_it_may_be_applied(
     server, app, together, monkeypatch, is_applied
 ):
     propose = server.core.propose
@@ -302,7 +302,9 @@ def test_a_shared_log_entry_stays_within_the_size_limit(server, app, together, m
     assert members(server) == [0, 2, 2]
 
 
-def test_ref_updates_of_the_api_share_an_entry(api, server, app, monkeypatch):
+def test_concurrent_ref_updates_through_the_api_are_batched_into_shared_log_entries(
+    api, server, app, monkeypatch
+):
     meet(monkeypatch, server.edge.writes.entry_sharing, "propose", 70)
     server.core.commands.clear()
     create = {"new_oid": blob_id(TEXT.encode()), "expected_old_oid": ""}
@@ -315,6 +317,6 @@ def test_ref_updates_of_the_api_share_an_entry(api, server, app, monkeypatch):
     assert members(server) == [6, 64]
 
 
-def test_a_lone_push_is_a_plain_transaction(server, app):
+def test_single_push_gets_its_own_unbatched_log_entry(server, app):
     assert blob(server, app, "lone")() == "ok refs/tags/lone"
     assert len(server.core.commands[-1].transaction.packs_added) == 1

@@ -283,7 +283,7 @@ def test_documented_routine_task_works(site, task):
     site.follow(task)
 
 
-def test_a_node_with_a_certificate_is_added(site):
+def test_node_with_its_own_certificate_can_be_added_without_a_join_token(site):
     site.on("git4", f"cd {STATE}; rm -r data; sed -i /^join_token_file/d quorepo.toml")
     site.on("git4", "systemctl start quorepo")
     eventually(lambda: site.on("git4", "ss -Hltn sport = 7423"), what="git4 listens")
@@ -315,7 +315,9 @@ def claim_current_level(tree, release):
     file.write_text(f"{before}\nLEVEL = {LEVEL} {after}")
 
 
-def test_a_node_rolls_back_from_a_checkout_and_upgrades_from_release_files(site, dist, cache):
+def test_documented_steps_downgrade_a_node_from_source_and_upgrade_it_from_release_files(
+    site, dist, cache
+):
     machines, previous = site.machines, RELEASES[-1]
     *hold, from_checkout, from_files, install, wait = steps(section("upgrade"))
     node = install.where
@@ -384,7 +386,7 @@ def test_repository_is_restored_under_a_new_path_and_in_place(site, stores):
         assert site.laptop(f"git ls-remote {URL}/{path}") == before
 
 
-def test_the_tier_is_enabled_and_expired(site, stores):
+def test_documented_steps_enable_the_storage_tier_and_expire_its_files(site, stores):
     site.follow("enable tier")
     # Only the nodes' user may write to a folder.
     site.laptop("cp -r prod /tmp; chown -R quorepo /tmp/prod")
@@ -428,7 +430,7 @@ def test_check_of_a_node_behind_nginx_passes_only_while_nginx_runs(site):
     site.on("git1", f"mv {STATE}/quorepo.toml{{.direct,}}")  # the next test restarts the node
 
 
-def test_the_last_node_is_recovered(site):
+def test_documented_steps_recover_the_cluster_from_one_surviving_node(site):
     """This ends the shared cluster, so only the restore follows it."""
     cluster = site.status()["cluster_id"]
     for name in NODES:

@@ -80,7 +80,9 @@ def test_secret_removal_rewrite_cleans_a_fork_and_keeps_its_commits(
     assert refs_of(leak["URL"]) == rewritten
 
 
-def test_the_rewrite_pushes_only_when_every_secret_is_gone(run, leak, work, tmp_path):
+def test_history_rewrite_script_pushes_only_when_every_leaked_secret_is_gone(
+    run, leak, work, tmp_path
+):
     work.commit("binary", {"cache.db": b"\0hunter-b\0"})
     work.git("push", leak["URL"], "main")
     before = refs_of(leak["URL"])
@@ -101,7 +103,7 @@ def test_the_rewrite_pushes_only_when_every_secret_is_gone(run, leak, work, tmp_
     assert list(tmp_path.glob("rewrite.*")) == []
 
 
-def test_a_push_during_the_rewrite_survives(run, leak, work):
+def test_history_rewrite_script_aborts_and_keeps_a_concurrent_push(run, leak, work):
     late = f'git --git-dir {work.path}/.git push "$URL" main:late; git filter-repo'
     assert "have changed" in run(REWRITE.replace("git filter-repo", late), **leak).stderr
     assert "refs/heads/late" in refs_of(leak["URL"])
@@ -163,14 +165,14 @@ def test_rerunning_the_migration_keeps_what_users_have_pushed(run, server, work,
     assert refs_of(server.url(path)) == before
 
 
-def test_every_line_of_a_list_is_imported_as_editors_save_it(run, tmp_path):
+def test_import_script_accepts_a_project_list_with_bom_crlf_and_no_final_newline(run, tmp_path):
     loop = 'quorepo() { echo "<$3>"; }\n' + block_with(MOVING_IN, "projects.txt")
     assert run(loop).returncode != 0
     (tmp_path / "projects.txt").write_bytes("\ufeffa/one\r\n\r\n a/voilà \r\na/last".encode())
     assert run(loop).stdout.splitlines() == ["<a/one>", "<a/voilà>", "<a/last>"]
 
 
-def test_an_organization_is_imported_only_from_a_complete_list(run):
+def test_github_organization_import_aborts_if_the_repository_listing_fails_or_is_empty(run):
     def import_with(gh):
         stubs = f'gh() {{ {gh}; }}; quorepo() {{ echo "<$3>"; }}\n'
         done = run(stubs + block_with(MOVING_IN, "gh api"), ORG="a", SOURCE_TOKEN="token")
@@ -226,7 +228,9 @@ def test_migration_copies_a_whole_folder_and_its_check_lists_the_failures(
     assert run(check, folder=tmp_path / "wrong").returncode != 0
 
 
-def test_servers_match_only_if_both_answer_with_the_same_refs(run, server, work, path, tmp_path):
+def test_migration_check_script_passes_only_if_old_and_new_server_have_the_same_refs(
+    run, server, work, path, tmp_path
+):
     def match(*names):
         block = block_with(MOVING_IN, "OLD_SERVER")
         block = block.replace("https://git1.example.com:7420/", server.url(""))

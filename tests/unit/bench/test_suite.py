@@ -28,7 +28,7 @@ def test_first_input_is_a_warm_up_and_is_not_measured():
     ("inputs", "ours", "failure"),
     [("abc", str.lower, "WrongAnswer"), ("abc", int, "ValueError"), ("", str.upper, "LookupError")],
 )
-def test_a_wrong_answer_an_error_or_no_input_fails_only_that_row(inputs, ours, failure):
+def test_wrong_result_error_or_empty_input_fails_only_that_benchmark(inputs, ours, failure):
     recorder = Recorder("reads", "large")
     recorder.compare("API: first", inputs, side(ours), side(str.upper))
     recorder.compare("second", "a", side(str.upper), side(str.upper))
@@ -55,11 +55,11 @@ def test_performance_goal_has_a_tolerance_only_on_the_small_repository():
     assert not is_over(Row("writes", "small", "API: merge", 20, "git", 10))
 
 
-def test_a_lower_rate_is_a_higher_cost():
+def test_quarter_of_gits_throughput_is_reported_as_four_times_the_cost():
     assert Row("cluster", "", "three nodes: pushes", 10, "git", 40, RATE).ratio == 4
 
 
-def test_rerun_of_a_benchmark_part_replaces_only_its_matching_rows(tmp_path):
+def test_partial_benchmark_rerun_replaces_only_the_matching_saved_results(tmp_path):
     a, b = Row("reads", "large", "a", 1.0), Row("reads", "large", "b", 1.0)
     other = Row("reads", "small", "a", 1.0)
     results = Results({}, [], [a, b, Row("reads", "large", "the rest", failure="error"), other])
@@ -78,7 +78,7 @@ def test_report_shows_missing_results_as_failed():
     assert "| failed |" in pages["README.md"]
 
 
-def test_a_truncated_pack_is_a_wrong_answer(tmp_path):
+def test_benchmark_result_check_rejects_a_truncated_pack(tmp_path):
     work = WorkTree(tmp_path)
     work.commit("one")
     work.git("repack", "-adq")

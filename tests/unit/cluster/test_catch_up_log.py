@@ -199,7 +199,7 @@ def test_an_absent_member_does_not_delay_an_erasure(site, tmp_path, caplog):
     assert "removal of files" in [record.fields.get("reason") for record in caplog.records]
 
 
-def test_a_backlog_is_not_sent_again_for_each_missing_pack():
+def test_log_entries_are_not_resent_to_a_catching_up_member_for_each_pack_that_it_lacks():
     cluster = Cluster(1, config=raft_config(append_batch_bytes_max=5000, replayed_entries_max=999))
     leader = cluster.wait_for_leader()
     away = next(node for node in cluster.alive() if node is not leader)
@@ -272,7 +272,7 @@ def test_only_a_compaction_that_drops_entries_is_counted(site):
         assert site.registry.get_sample_value(name, {"group": "1"}) == cuts
 
 
-def test_settled_index_respects_the_durable_state_snapshots_and_the_backup(site):
+def test_index_safe_for_sweeping_is_limited_by_the_synced_state_snapshots_and_the_backup(site):
     def settled(**how):
         return asyncio.run(site.compactor(node, **how).settled_index(1))
 

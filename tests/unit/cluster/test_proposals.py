@@ -94,7 +94,7 @@ UNKNOWN = Proposal(Outcome.UNKNOWN, reason="leader-changed")
 APPLIED = Proposal(Outcome.APPLIED, index=7, term=1, result=log_pb2.Result())
 
 
-async def test_attempts_are_repeated_until_one_is_applied() -> None:
+async def test_proposal_is_retried_with_the_same_request_id_until_it_is_applied() -> None:
     host = FakeHost(NO_LEADER, UNKNOWN, APPLIED)
     answer = await driver(host).propose(1, command(), 5.0)
     assert answer.outcome is Outcome.APPLIED
@@ -171,7 +171,7 @@ async def test_background_copies_to_a_slow_replica_are_limited() -> None:
 
 
 @pytest.mark.parametrize(("leader", "accepting"), [(OTHER, THIRD), (None, OTHER), (ME, "nobody")])
-async def test_pack_without_a_majority_or_the_leader_is_refused(
+async def test_pack_replication_fails_unless_a_majority_including_the_leader_stores_the_pack(
     leader: str | None, accepting: str
 ) -> None:
     host = FakeHost(APPLIED, leader=leader)
@@ -195,7 +195,7 @@ class RefusingStager(FakeStager):
             raise InvalidArgument("the replacement is refused")
 
 
-async def test_replacement_goes_to_every_replica_that_answers() -> None:
+async def test_repacked_pack_is_sent_to_every_replica_that_answers() -> None:
     stager = FakeStager()
     names = await driver(FakeHost(NO_LEADER), stager).replicate_replacement(
         1, NEED, replacing(), 5.0
@@ -208,13 +208,13 @@ async def test_replacement_goes_to_every_replica_that_answers() -> None:
     assert names == ["n1", "n2"]
 
 
-async def test_replacement_fails_if_the_leader_does_not_get_the_pack() -> None:
+async def test_replicating_a_repacked_pack_fails_if_the_leader_does_not_get_it() -> None:
     stager = FakeStager(lambda address: address != OTHER)
     with pytest.raises(Unavailable, match="leader may lack it"):
         await driver(FakeHost(NO_LEADER), stager).replicate_replacement(1, NEED, replacing(), 5.0)
 
 
-async def test_replacement_that_one_replica_refuses_is_not_proposed() -> None:
+async def test_repack_is_rejected_if_one_replica_refuses_the_new_pack() -> None:
     with pytest.raises(Rejected, match="refuses the new pack"):
         await driver(FakeHost(NO_LEADER), RefusingStager()).replicate_replacement(
             1, NEED, replacing(), 5.0
@@ -270,7 +270,7 @@ async def test_copy_that_makes_progress_outlasts_the_timeout():
     assert await copying == ["n1", "n2", "n3"]
 
 
-async def test_a_replacement_does_not_wait_for_a_slow_link_beyond_the_majority():
+async def test_repack_does_not_wait_for_a_slow_replica_once_a_majority_has_the_new_pack():
     driving = driver(FakeHost(APPLIED), stager := NarrowStager([THIRD]))
     assert await driving.replicate_replacement(1, NEED, replacing(), 3600) == ["n1", "n2"]
     await asyncio.sleep(0)

@@ -91,7 +91,9 @@ async def test_upload_waits_for_the_copy_to_the_leader_but_not_to_a_learner(peer
     assert peers.taken == {"leader": SIZE, "other": SIZE}
 
 
-async def test_a_stalled_voter_is_left_behind_unless_the_majority_needs_it(peers: Peers) -> None:
+async def test_upload_does_not_wait_for_a_stalled_voter_unless_the_majority_needs_it(
+    peers: Peers,
+) -> None:
     peers.paused = {"leader": asyncio.Event(), "other": asyncio.Event()}
     told = peers.tell(SIZE // 2)
     assert not (await asyncio.wait([told], timeout=0.05))[0]

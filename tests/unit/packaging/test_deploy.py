@@ -101,7 +101,7 @@ def test_container_compose_and_unit_start_nodes_alike() -> None:
     assert started[1].split() == command
 
 
-def test_the_services_differ_only_in_name_ports_and_data() -> None:
+def test_compose_services_differ_only_in_hostname_ports_and_data_volume() -> None:
     services = compose()["services"]
     rest = []
     for name, service in services.items():

@@ -48,7 +48,7 @@ def unsatisfied(requirements, pins, platform):
     ("lock", "requirements"),
     [("deploy/lock.txt", WANTED), ("tests/lock-lowest.txt", lowest_versions.requirements())],
 )
-def test_a_lock_satisfies_pyproject_on_every_platform(lock, requirements):
+def test_each_dependency_lock_file_satisfies_pyproject_on_every_platform(lock, requirements):
     for platform in PLATFORMS:
         assert unsatisfied(BACKEND + requirements, lines_of(lock), platform) == [], platform
 
@@ -74,7 +74,7 @@ def test_the_lock_pins_the_indirect_dependencies():
         "tests/released/lock.txt",
     ],
 )
-def test_a_lock_has_exact_versions_and_names_no_registry(lock):
+def test_each_dependency_lock_file_has_exact_versions_and_no_registry_url(lock):
     assert [pin for pin in lines_of(lock) if not re.fullmatch(r"[\w-]+==[\w.]+( ; .+)?", pin)] == []
     assert "://" not in (ROOT / lock).read_text(encoding="utf-8")
 

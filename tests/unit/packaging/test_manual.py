@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[3]
 stage = runpy.run_path(str(ROOT / "docs/site/stage.py"))["stage"]
 
 
-def test_the_site_has_each_page_once_in_its_menu_and_the_files_outside_docs(tmp_path):
+def test_manual_site_lists_each_page_once_in_its_menu_and_includes_files_outside_docs(tmp_path):
     stage(ROOT, tmp_path)
     index, *sections = yaml.load((tmp_path / "zensical.yml").read_text(), yaml.BaseLoader)["nav"]
     entries = [index, *(one for section in sections for part in section.values() for one in part)]

@@ -28,7 +28,7 @@ def missing(file, known):
     return [name for name in names if name not in known and not name.startswith(FOREIGN)]
 
 
-def test_every_named_file_exists():
+def test_every_file_path_mentioned_in_docs_or_source_exists():
     below = (path for name in FOLDERS for path in (ROOT / name).rglob("*"))
     files = [p for p in (*ROOT.iterdir(), *below) if p.is_file() and p.suffix != ".pyc"]
     paths = [file.relative_to(ROOT) for file in files]

@@ -134,13 +134,13 @@ def faults(block, *, is_a_sequence=True):
 
 
 @pytest.mark.parametrize(("place", "block"), BLOCKS, ids=[place for place, _ in BLOCKS])
-def test_a_pasted_block_destroys_nothing_by_accident(place, block):
+def test_pasting_a_shell_block_from_the_manual_destroys_no_data_by_accident(place, block):
     is_help = place.startswith("cli.md")  # its examples are alternatives, so each must ask
     assert list(faults(block, is_a_sequence=not is_help)) == []
     assert not (is_help and re.search("--yes|--grace|--cluster-name", block))
 
 
-def test_each_block_that_loses_data_was_reviewed_for_a_second_paste():
+def test_each_destructive_shell_block_in_the_manual_is_listed_as_safe_to_paste_twice():
     places = [place for place, block in BLOCKS if LOSES_DATA.search(block)]
     assert sorted(places) == sorted(WHY_A_SECOND_PASTE_IS_SAFE)
 
@@ -173,6 +173,6 @@ def test_check_detects_an_unsafe_shell_block(block, fault):
 
 
 @pytest.mark.parametrize("block", ["set -e\ncopy\nrm a", "copy || exit\nrm a"])
-def test_a_block_must_not_close_the_terminal(block):
+def test_check_rejects_a_shell_block_that_would_close_the_users_terminal(block):
     with pytest.raises(AssertionError, match="the block "):
         list(faults(block))

@@ -14,7 +14,7 @@ def test_oversized_value_evicts_all_other_values():
     assert list(cache) == ["d"]
 
 
-def test_grown_values_are_evicted_in_lru_order():
+def test_trim_evicts_in_lru_order_after_cached_values_grow_in_place():
     cache = LRUCache(10)
     cache.update(a=[], b=[], c=[])
     for key in "cba":

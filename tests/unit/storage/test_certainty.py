@@ -9,7 +9,9 @@ from quorepo.storage.certainty import Certainty
 
 
 @pytest.mark.parametrize("cause", ["timeout", ""])
-def test_failure_is_certain_until_an_attempt_has_an_unknown_outcome(cause: str) -> None:
+def test_request_is_known_to_have_failed_only_until_an_attempt_has_an_unknown_outcome(
+    cause: str,
+) -> None:
     certainty: Certainty[str] = Certainty()
     assert certainty.is_certain()
     certainty.note_unknown(cause)
@@ -17,7 +19,7 @@ def test_failure_is_certain_until_an_attempt_has_an_unknown_outcome(cause: str) 
     assert certainty.unknown_cause == cause
 
 
-def test_response_that_recognizes_a_request_makes_only_that_request_certain() -> None:
+def test_reply_that_knows_a_request_id_settles_the_unknown_outcome_of_only_that_request() -> None:
     """One call may carry many requests, and each has its own answer."""
     certainty: Certainty[str] = Certainty()
     certainty.note_unknown("timeout")

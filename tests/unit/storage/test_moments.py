@@ -43,7 +43,7 @@ def test_invalid_timestamp_is_refused_with_its_cause(when, cause):
         normalize_address(f"app.git/at/{when}")
 
 
-def test_timestamp_suffix_is_read_only_and_is_not_confused_with_a_folder_name():
+def test_address_of_a_past_state_is_normalized_but_refused_as_a_writable_path():
     assert normalize_address("app.git/at/01.042") == "app.git/at/1.42"
     assert normalize_address("app/at/1.42.git") == "app/at/1.42"
     with pytest.raises(InvalidArgument, match="read-only"):

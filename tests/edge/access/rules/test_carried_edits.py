@@ -79,7 +79,7 @@ def refused():
     return pytest.raises(errors.PermissionDenied, match=REFUSAL)
 
 
-def test_editors_api_merge_cannot_carry_an_edit_into_a_protected_file_by_rename(api, admin, app):
+def test_api_merge_cannot_carry_an_edit_into_a_protected_file_by_rename(api, admin, app):
     do, before = admin.operations, refs_of(api.under_test.url(app))
     ways = (
         lambda: do.merge(app, "main", "agent", author=ADA),
@@ -103,7 +103,7 @@ def test_editors_api_merge_cannot_carry_an_edit_into_a_protected_file_by_rename(
     assert refs_of(api.under_test.url(app)) == before
 
 
-def test_editors_landing_push_cannot_carry_an_edit_into_a_protected_file_by_rename(push):
+def test_merge_by_push_cannot_carry_an_edit_into_a_protected_file_by_rename(push):
     why = f"carrying an edit of '{NOTES}' into '{CI}', which looks like its new name, is prohibited"
     way_out = f"have a file editor review it and commit it to '{CI}' first"
     for arguments in (
@@ -116,7 +116,7 @@ def test_editors_landing_push_cannot_carry_an_edit_into_a_protected_file_by_rena
         assert reason.endswith(way_out)
 
 
-def test_editors_change_to_a_protected_file_merges_across_renames(admin, app, text):
+def test_authorized_change_to_a_protected_file_merges_across_renames(admin, app, text):
     both = NEWER + "by another editor\n"
     for branch, path in {"renamed": ".github/new.yml", "opened": NOTES, "main": CI}.items():
         admin.operations.merge(app, branch, "other-editor", author=ADA)
@@ -126,7 +126,9 @@ def test_editors_change_to_a_protected_file_merges_across_renames(admin, app, te
     assert text("notes") == both
 
 
-def test_merge_passes_if_the_carried_edit_leaves_the_protected_file_unchanged(admin, app, text):
+def test_merge_passes_if_an_edit_that_follows_a_rename_leaves_the_protected_file_unchanged(
+    admin, app, text
+):
     admin.operations.merge(app, "main", "alike", author=ADA)
     assert text() == NEWER
 
@@ -136,7 +138,7 @@ def test_merge_passes_if_the_carried_edit_leaves_the_protected_file_unchanged(ad
     [("agent", "ours", NEWER), ("agent", "content", "reviewed\n"), ("clash", "content", "mine\n")],
     ids=["dropped", "reviewed", "conflict"],
 )
-def test_only_a_file_editor_may_resolve_the_protected_path_in_a_merge(
+def test_resolving_a_protected_file_in_a_merge_needs_the_right_to_edit_that_file(
     api, admin, app, text, resolved, theirs, choice, wanted
 ):
     chosen = resolved(theirs, Resolution(CI, choice, wanted if choice == "content" else ""))
@@ -152,12 +154,16 @@ def test_only_a_file_editor_may_resolve_the_protected_path_in_a_merge(
     assert text() == wanted
 
 
-def test_merge_with_empty_resolutions_is_still_refused(admin, app, resolved):
+def test_empty_resolutions_do_not_let_a_merge_carry_an_edit_into_a_protected_file(
+    admin, app, resolved
+):
     with refused():
         admin.operations.merge(app, "main", "agent", author=ADA, resolved=resolved("agent"))
 
 
-def test_the_merge_passes_once_an_editor_has_made_the_edit(admin, app, text):
+def test_merge_passes_once_an_authorized_user_made_the_same_edit_to_the_protected_file(
+    admin, app, text
+):
     edit = FileAction("update", CI, (NEWER + "by the agent\n").encode())
     admin.operations.commit_files(app, "main", [edit], message="Take the edit", author=ADA)
     admin.operations.merge(app, "main", "agent", author=ADA)
@@ -171,7 +177,9 @@ def test_cherry_pick_passes_if_a_resolution_drops_the_carried_edit(admin, app, t
     assert text() == NEWER
 
 
-def test_merge_into_a_ref_outside_the_rule_is_refused_too(admin, team, app):
+def test_merge_carrying_an_edit_into_a_protected_file_is_refused_on_unprotected_refs_too(
+    admin, team, app
+):
     """An editor's fast-forward would publish it unchecked."""
     admin.rules.remove(team, "*")
     admin.rules.set(team, "main", protected_files="/.github/", file_editors="admin")

@@ -31,7 +31,7 @@ def before_apply(api, monkeypatch):
     assert not waiting
 
 
-def test_each_repository_has_its_own_branch_protected(api, admin, team, app, push):
+def test_folder_rule_protects_each_repositorys_own_default_branch(api, admin, team, app, push):
     admin.rules.set(team, DEFAULT, no_force=True)
     old = api.under_test.url(f"{team}old")
     assert not push("main:refs/heads/master", url=old)
@@ -89,7 +89,9 @@ def test_last_default_branch_stays_protected_while_head_is_detached(admin, app, 
     assert set(push("+v1:main", "+v1:other")) == {"main"}
 
 
-def test_a_writer_replaces_a_default_branch_that_never_existed(api, admin, writer, team, app, push):
+def test_writer_may_switch_a_protected_default_branch_that_was_never_created(
+    api, admin, writer, team, app, push
+):
     admin.rules.set(team, DEFAULT, no_force=True)
     writer.repositories.create(new := f"{team}new", default_branch="main")
     assert not push("main:refs/heads/master", url=api.under_test.url(new))
@@ -107,7 +109,9 @@ def test_deleting_the_default_branch_does_not_bypass_its_rule(admin, writer, tea
 
 
 @pytest.mark.parametrize("exists", [False, True])
-def test_only_a_pusher_chooses_the_first_branch(api, admin, user, team, app, work, push, exists):
+def test_only_an_allowed_pusher_may_create_the_default_branch_of_a_new_repository(
+    api, admin, user, team, app, work, push, exists
+):
     admin.rules.set(team, DEFAULT, pushers=user.user)
     url = api.under_test.url(new := f"{team}new")
     if exists:
@@ -135,7 +139,9 @@ def test_refused_default_branch_of_a_first_push_is_not_replaced_by_another(
 
 
 @pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
-def test_an_import_is_checked_for_its_own_head(admin, writer, team, work, tmp_path, branches):
+def test_import_is_checked_against_the_default_branch_rule_using_the_imported_head(
+    admin, writer, team, work, tmp_path, branches
+):
     admin.rules.set(team, DEFAULT, max_file_bytes=1000)
     work.commit("small")
     work.git("push", ".", *(f"main:b{n}" for n in range(branches)), "main:a")
@@ -152,7 +158,9 @@ def test_an_import_is_checked_for_its_own_head(admin, writer, team, work, tmp_pa
 
 
 @pytest.mark.parametrize("separate", [False, True])
-def test_a_fork_is_checked_for_its_own_head(admin, writer, team, app, work, push, separate):
+def test_fork_is_checked_against_the_default_branch_rule_using_the_forks_head(
+    admin, writer, team, app, work, push, separate
+):
     admin.rules.set(team, DEFAULT, max_file_bytes=1000)
     work.commit("large", LARGE)
     assert not push("main:refs/heads/large")
@@ -162,7 +170,9 @@ def test_a_fork_is_checked_for_its_own_head(admin, writer, team, app, work, push
     writer.repositories.fork(app, f"{team}fork", only=["large", "main"], separate=separate)
 
 
-def test_a_renamed_repository_is_checked_for_its_head(admin, team, app, work, push):
+def test_moved_repository_is_checked_against_the_new_folders_default_branch_rule(
+    admin, team, app, work, push
+):
     admin.rules.set(f"{team}strict/", DEFAULT, max_file_bytes=1000)
     work.commit("large", LARGE)
     assert not push("main")

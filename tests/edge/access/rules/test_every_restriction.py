@@ -84,7 +84,7 @@ def listed(admin, team):
 
 
 @pytest.mark.parametrize("name", RESTRICTIONS)
-def test_a_listed_rule_can_be_set_again(admin, team, name):
+def test_rule_from_a_listing_can_be_set_again_without_losing_a_restriction(admin, team, name):
     admin.rules.set(team, "*", **{name: example(name)}, **NEEDS.get(name, {}))
     rule = listed(admin, team)
 
@@ -149,7 +149,7 @@ def test_an_older_client_cannot_drop_a_new_field_by_listing_and_setting(admin, t
 
 
 @pytest.mark.parametrize("name", RESTRICTIONS)
-def test_a_restriction_is_dropped_only_on_request(admin, team, name):
+def test_setting_a_rule_without_one_of_its_restrictions_needs_the_replace_option(admin, team, name):
     kept = {"no_force" if name == "no_delete" else "no_delete": True} | NEEDS.get(name, {})
     admin.rules.set(team, "*", **{name: example(name)}, **kept)
     before = listed(admin, team)
@@ -176,7 +176,9 @@ def test_changing_a_rules_values_or_retrying_needs_no_replace_option(admin, team
     assert (rule.max_file_bytes, rule.pushers, rule.protected_files) == (2, ["b"], files)
 
 
-def test_a_restriction_that_is_set_during_the_check_is_not_dropped(admin, team, monkeypatch):
+def test_setting_a_rule_fails_instead_of_dropping_a_concurrently_added_restriction(
+    admin, team, monkeypatch
+):
     reach = RuleService._reach
 
     async def overtaken(*arguments):

@@ -76,7 +76,7 @@ def test_a_refused_ref_gets_no_warning(admin, app, warning):
     assert WARNING in warning("main:refs/heads/Other")
 
 
-def test_a_push_in_parts_gets_one_warning(warning):
+def test_multi_part_push_of_unportable_ref_names_gets_one_warning(warning):
     assert WARNING in warning(*(f"main:refs/heads/a>{n}" for n in range(50)))
 
 
@@ -99,7 +99,7 @@ def test_the_api_warns_of_the_refs_that_it_creates(warned, app, work):
     assert not got
 
 
-def test_a_failed_check_does_not_fail_the_push(api, warning, monkeypatch):
+def test_error_in_the_ref_name_portability_check_only_warns_the_pusher(api, warning, monkeypatch):
     def fail(*_arguments):
         raise Unavailable("no state")
 

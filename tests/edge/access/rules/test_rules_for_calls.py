@@ -154,7 +154,7 @@ def test_commit_pruned_before_the_rule_check_is_refused_like_a_missing_commit(
     assert overtaken == refusal()
 
 
-def test_a_batch_may_be_longer_than_the_queue_of_the_workers(admin, app, work):
+def test_batch_of_ref_updates_longer_than_the_worker_queue_passes_the_rule_check(admin, app, work):
     admin.rules.set(app, "*", max_file_bytes=1000)
     batch = [RefTransaction(app, [RefUpdate(f"refs/x/{n}", work.head(), "")]) for n in range(20)]
     assert [outcome.error for outcome in admin.refs.update_many(batch)] == [None] * 20
@@ -218,7 +218,9 @@ def test_head_is_under_the_rules_of_its_branch(admin, writer, app, work):
 
 
 @pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
-def test_an_import_is_checked_by_its_final_path(api, admin, writer, team, work, tmp_path, branches):
+def test_import_is_checked_against_the_rules_of_its_target_path_not_its_temporary_one(
+    api, admin, writer, team, work, tmp_path, branches
+):
     work.commit("large", {"large": bytes(2000)})
     work.git("push", ".", *(f"main:b{n}" for n in range(branches)), "main:z")
     work.git("bundle", "create", str(tmp_path / "bundle"), "--all")

@@ -124,7 +124,7 @@ def test_large_file_from_before_the_rule_blocks_no_push_until_it_changes(admin, 
     assert set(push("--tags", "main~:refs/heads/fine")) == {"blob", "tree", "commit"}
 
 
-def test_a_first_push_is_searched_only_if_a_file_is_too_large(
+def test_first_push_is_scanned_for_oversized_files_only_if_its_pack_holds_one(
     api, admin, team, work, push, monkeypatch
 ):
     admin.rules.set(team, "*", max_file_bytes=1000)
@@ -149,7 +149,9 @@ def develop(app, work, push, monkeypatch):
     return bytes.fromhex(work.head())
 
 
-def test_no_check_rereads_a_long_lived_branch(api, admin, app, push, user, develop, monkeypatch):
+def test_push_checks_skip_history_already_accepted_on_a_long_lived_branch(
+    api, admin, app, push, user, develop, monkeypatch
+):
     admin.rules.set(app, "*", max_file_bytes=1000, require_signatures=True)
     lfs = Lfs(api.under_test.address, app, user.token)
     lfs.upload(b"logo")
@@ -179,7 +181,9 @@ def test_size_limit_works_the_same_on_a_branch_far_from_the_default_branch(
     assert list(push("develop:changed", "develop~:refs/heads/fine")) == ["changed"]
 
 
-def test_a_first_push_is_checked(api, admin, team, work, push):
+def test_first_push_that_breaks_a_rule_is_refused_and_creates_no_repository(
+    api, admin, team, work, push
+):
     admin.rules.set(team, "*", max_file_bytes=1000)
     work.commit("large", {"large": bytes(2000)})
     assert list(push("main", url=api.under_test.url(f"{team}new"))) == ["main"]
@@ -210,7 +214,9 @@ def test_repository_size_limit_excludes_bytes_that_a_fork_shares(api, admin, tea
 
 
 @pytest.mark.parametrize("pattern", ["a/*", "z/*"])
-def test_each_part_of_a_push_is_checked(api, admin, app, work, push, pattern):
+def test_each_part_of_a_multi_part_push_is_checked_against_the_rules(
+    api, admin, app, work, push, pattern
+):
     admin.rules.set(app, pattern, max_file_bytes=1000)
     work.commit("large", {"large": bytes(2000)})
     names = {f"{folder}/{number}" for folder in "az" for number in range(25)}

@@ -67,7 +67,9 @@ def test_restore_succeeds_if_the_archived_derived_files_are_unusable(site, path,
     assert site.picture(f"{path}-copy") == site.picture(path)
 
 
-def test_a_copy_sends_the_pack_without_reading_its_trees(site, path, tips, tmp_path, monkeypatch):
+def test_restore_to_a_new_path_sends_the_pack_without_reading_its_trees(
+    site, path, tips, tmp_path, monkeypatch
+):
     with monkeypatch.context() as patch:
         patch.delattr(roots, "find_roots")
         patch.delattr(TreeSelection, "_descend")

@@ -201,7 +201,7 @@ def test_confirmation_prompt_and_dry_run_show_the_plan_and_change_nothing(site, 
     assert len(site.core.commands) == count
 
 
-def test_no_other_repository_is_overwritten(site, app, oids):
+def test_restore_refuses_to_overwrite_a_different_or_read_only_repository(site, app, oids):
     at = site.moment()
     rewind(site, app, oids, prune=False)
     site.client.repositories.create(f"{app}-other")
@@ -301,7 +301,9 @@ def test_restore_to_a_time_in_the_middle_of_a_creation_or_deletion_is_refused(
     assert "it was deleted at" in site.refusal(app, moments[2])
 
 
-def test_a_copy_that_an_outage_leaves_behind_is_resumed(site, app, oids, monkeypatch):
+def test_restore_to_a_new_path_interrupted_by_an_outage_resumes_when_repeated(
+    site, app, oids, monkeypatch
+):
     at, send = site.moment(), ObjectPush.send
 
     def send_without_majority(push, **options):
@@ -350,7 +352,9 @@ def test_retry_resumes_an_interrupted_restore(site, path, app, oids, monkeypatch
     assert len(sent_packs(site, count)) == 1
 
 
-def test_an_unfinished_copy_of_another_moment_is_dropped(site, path, app, oids):
+def test_restore_discards_the_leftover_of_an_unfinished_restore_to_another_time(
+    site, path, app, oids
+):
     at = site.moment()
     site.core.answers_lost = 1
     assert "repeat the command" in site.refusal(app, at, "--as", f"{app}2", code=4)
@@ -557,7 +561,7 @@ def test_restore_clears_an_expiry_that_has_passed(site, path, app, oids):
     assert [one.expire_time for one in repositories.list(path)] == [None, None]
 
 
-def test_a_writer_restores_a_copy_below_a_rule(site, path, app, oids):
+def test_writer_can_restore_to_a_new_path_in_a_folder_with_a_no_force_rule(site, path, app, oids):
     writer = add_user(site.api, "write", f"{path}/")
     site.client.rules.set(f"{path}/", "main", no_force=True)
     options = "--repository", app, "--at", site.moment(), "--yes", "--as", f"{app}2"

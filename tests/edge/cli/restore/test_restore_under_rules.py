@@ -232,7 +232,7 @@ def test_refusal_suggests_overriding_rules_only_if_that_would_help(site, app, oi
     assert site.restore(app, at, OVERRIDE)["restored"]
 
 
-def test_a_dry_run_counts_its_copies_against_a_quota(site, path, app):
+def test_dry_run_counts_the_repositories_it_would_create_against_the_quota(site, path, app):
     for name in ("app", "lib"):
         site.client.repositories.create(f"{path}/{name}")
     site.client.rules.set(f"{path}/", "*", max_repositories=3)

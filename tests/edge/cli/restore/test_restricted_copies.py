@@ -136,7 +136,9 @@ def test_interrupted_restore_exposes_no_content_to_revoked_users(
     assert own_grants(site, app) == WITHDRAWN
 
 
-def test_a_restriction_that_is_refused_stops_the_restore(site, path, app, monkeypatch):
+def test_restore_stops_if_it_cannot_set_the_grant_that_keeps_the_repository_private(
+    site, path, app, monkeypatch
+):
     def refuse(*_):
         raise errors.PermissionDenied("no admin")
 

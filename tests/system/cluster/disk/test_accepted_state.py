@@ -30,7 +30,7 @@ def lose_and_accept(demo, *tables):
     wait_until_ready(demo, "n1")
 
 
-def test_repositories_that_lost_their_packs_paths_and_lfs_files_work_again(tmp_path):
+def test_repositories_work_after_the_operator_accepts_a_database_with_lost_tables(tmp_path):
     rng = random.Random(1)
     old, new = rng.randbytes(1000), rng.randbytes(1000)
     work = LfsTree(tmp_path / "work")
@@ -77,7 +77,9 @@ def test_repositories_that_lost_their_packs_paths_and_lfs_files_work_again(tmp_p
         demo.cli("cluster", "verify")
 
 
-def test_a_restore_refuses_a_repository_that_lost_old_objects_and_names_a_way_out(tmp_path, work):
+def test_restoring_a_repository_with_missing_objects_is_refused_but_an_earlier_time_works(
+    tmp_path, work
+):
     archive = f"file://{tmp_path}/archive"
     with Demo(tmp_path / "demo", f"--set=backup.url={archive}", nodes=1) as demo:
         url = demo.url("n1", "app")

@@ -219,7 +219,7 @@ def chance(request):
         for cell in itertools.product(FAULTS, ("running", "stopped"))
     ],
 )
-def test_nodes_outlive_damage_to_all_but_their_vital_files(site, chance, fault, state):
+def test_nodes_keep_running_and_repair_damage_to_any_noncritical_file(site, chance, fault, state):
     demo = site.demo
     for name in VICTIMS:
         eventually(functools.partial(site.pushes, name), what="a push")

@@ -128,7 +128,7 @@ def test_lost_disk_write_serves_no_stale_ref_and_is_repaired(demo, work, path):
     eventually(lambda: not kept.exists(), what="a purge removes the damaged state")
 
 
-def test_a_running_leader_admits_no_disabled_user_while_a_third_node_is_down(demo, path, tmp_path):
+def test_leader_with_a_corrupted_users_table_still_refuses_a_disabled_user(demo, path, tmp_path):
     demo.cli("user", "add", "leaver", "--save-token", str(tmp_path / "token"))
     demo.cli("access", "grant", "leaver", "write", path)
     demo.cli("user", "disable", "leaver")
@@ -167,7 +167,9 @@ def test_rolled_back_state_database_admits_no_disabled_user(demo, path, tmp_path
 
 
 @pytest.mark.slow
-def test_damaged_voters_copy_the_state_of_the_node_that_the_operator_accepts(demo, work, path):
+def test_if_all_voters_are_damaged_they_copy_the_state_of_the_one_the_operator_accepts(
+    demo, work, path
+):
     for name in demo.nodes:
         stop(demo, name)
         edit(state_of(demo, name), "UPDATE transactions SET actor = ?", name)
@@ -228,7 +230,7 @@ def test_two_nodes_whose_states_do_not_open_repair_each_other(demo, work, path):
     push(demo, work, path)
 
 
-def test_a_damaged_replica_with_the_only_complete_log_is_elected(demo, work, path):
+def test_damaged_replica_with_the_only_complete_log_is_repaired_and_loses_no_push(demo, work, path):
     stop(demo, "n2")
     acknowledged = push(demo, work, path)
     stop(demo, "n3")
@@ -242,7 +244,7 @@ def test_a_damaged_replica_with_the_only_complete_log_is_elected(demo, work, pat
     assert [refs_of(demo.url(name, path))[MAIN] for name in ("n1", "n2")] == [acknowledged] * 2
 
 
-def test_a_new_disk_never_copies_the_leaders_damage(demo, work, path):
+def test_wiped_node_does_not_copy_the_leaders_corrupt_state_when_it_rejoins(demo, work, path):
     for number in range(20):  # a short log would be replayed instead
         work.git("push", "--quiet", demo.url("n1", path), f"main:b{number}")
     lead(demo, "n3")
@@ -259,7 +261,9 @@ def test_a_new_disk_never_copies_the_leaders_damage(demo, work, path):
     assert [name for name in demo.nodes if read_record(layout_of(demo, name)).repair] == ["n3"]
 
 
-def test_a_bug_in_apply_is_outvoted_and_a_tie_discards_nothing(demo, work, path, tmp_path):
+def test_diverged_replica_is_repaired_only_once_a_majority_disagrees_with_its_state(
+    demo, work, path, tmp_path
+):
     stop(demo, "n3")
     demo.restart("n3", **planted(tmp_path / "bug", WRONG_APPLY))
     wait_until_ready(demo, "n3")
@@ -275,7 +279,9 @@ def test_a_bug_in_apply_is_outvoted_and_a_tie_discards_nothing(demo, work, path,
     assert refs_of(demo.url("n3", path))["refs/heads/wrong"] == commit
 
 
-def test_checksum_bug_replaces_no_state_and_the_cluster_recovers(demo, work, path, tmp_path):
+def test_false_checksum_mismatch_on_all_nodes_discards_no_database_and_pushes_resume(
+    demo, work, path, tmp_path
+):
     bug = planted(tmp_path / "bug", WRONG_SUMS)
     for name in demo.nodes:
         stop(demo, name)
@@ -387,7 +393,9 @@ def test_state_corrupted_under_a_running_node_is_repaired(demo, work, path, role
     wait_until_equal(demo)
 
 
-def test_single_node_serves_undamaged_repositories_until_its_state_is_accepted(tmp_path, work):
+def test_single_node_with_a_corrupt_ref_serves_other_repositories_until_it_is_repaired(
+    tmp_path, work
+):
     with Demo(tmp_path / "demo", nodes=1) as demo:
         work.commit("first")
         branches = [f"main:refs/heads/{letter}{n}" for letter in "az" for n in range(1000)]
@@ -417,7 +425,9 @@ def test_single_node_serves_undamaged_repositories_until_its_state_is_accepted(t
         assert demo.cli("cluster", "verify").returncode == 0
 
 
-def test_a_single_node_reports_a_damaged_pack_and_outlives_a_damaged_rule(tmp_path, work):
+def test_single_node_reports_a_corrupt_pack_index_and_starts_despite_a_corrupt_branch_rule(
+    tmp_path, work
+):
     with Demo(tmp_path / "demo", nodes=1) as demo:
         push(demo, work, "app")
         demo.cli("access", "rule", "set", "app", "main", "--no-force")

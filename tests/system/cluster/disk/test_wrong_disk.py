@@ -128,7 +128,7 @@ if "quorepo.rpc.node.core_main" in sys.orig_argv:
 """
 
 
-def test_machine_that_is_reverted_with_its_memory_is_refused(
+def test_node_reverted_to_a_vm_memory_snapshot_is_taken_out_of_service(
     reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     demo, victim = reused_cluster, "n3"
@@ -282,13 +282,13 @@ def test_node_with_the_disk_of_another_cluster_is_refused(
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_no_false_alarm_in_twenty_rolling_restarts_with_kills_under_pushes(
+def test_twenty_rolling_restarts_with_kills_under_pushes_raise_no_wrong_disk_alarm(
     own_cluster: Demo, work: WorkTree
 ) -> None:
     _restart_and_check(own_cluster, work, 20)
 
 
-def test_no_false_alarm_when_nodes_are_killed_at_each_step_of_a_start(
+def test_killing_nodes_at_each_startup_step_raises_no_wrong_disk_alarm(
     reused_cluster: Demo, work: WorkTree
 ) -> None:
     """And after the power of all failed at once."""

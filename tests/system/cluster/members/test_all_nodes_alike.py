@@ -56,7 +56,9 @@ def kill_all(demo):
 
 
 @pytest.mark.expects_traceback("simulated bug|cannot be applied")
-def test_entry_that_cannot_be_applied_allows_an_export_and_is_dropped_by_recovery(tmp_path, work):
+def test_log_entry_that_crashes_all_nodes_is_skipped_by_export_and_dropped_by_recovery(
+    tmp_path, work
+):
     (tmp_path / "sitecustomize.py").write_text(BUG)
     python_path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
     demo = Demo(tmp_path / "demo")

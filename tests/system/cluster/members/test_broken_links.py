@@ -72,7 +72,9 @@ def push_large(sites, work, name, path):
     return commit
 
 
-def test_all_nodes_serve_again_after_the_link_between_the_two_leaders_is_cut(three, tmp_path):
+def test_all_nodes_serve_again_after_the_link_between_two_raft_groups_leaders_is_cut(
+    three, tmp_path
+):
     three.lead("n2", group=1)
     events = tmp_path / "events"
     with webhook(three, "team/", events), three.broken_links(("n1", "n2")):

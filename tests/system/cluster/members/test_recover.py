@@ -169,7 +169,7 @@ def test_killed_recovery_blocks_node_start_until_a_rerun_completes_it(
     assert all(group["leader"] == "n1" for group in groups)
 
 
-def test_a_copy_of_one_node_brings_the_cluster_back_when_all_disks_are_gone(
+def test_cluster_is_recovered_from_a_copy_of_one_data_directory_after_all_disks_are_lost(
     own_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     """As the manual says under "Backups"."""

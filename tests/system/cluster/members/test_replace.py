@@ -54,7 +54,7 @@ def replace(demo: Demo, *options: str, node: str = "n3") -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def test_an_emptied_node_waits_and_is_replaced_by_command(
+def test_wiped_node_waits_until_the_node_replace_command_makes_it_a_member_again(
     own_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     demo = own_cluster

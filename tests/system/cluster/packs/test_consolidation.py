@@ -278,7 +278,7 @@ def test_kill_during_consolidation_loses_nothing(
     clone(demo.url(killed, path), tmp_path / "clone")
 
 
-def test_death_between_the_switch_and_the_move_of_files_is_repaired(
+def test_node_killed_before_retiring_consolidated_packs_retires_them_after_a_restart(
     reused_cluster: Demo, work: WorkTree
 ) -> None:
     demo, path = reused_cluster, "upkeep/torn"
@@ -415,7 +415,9 @@ def forged(demo: Demo, node: str, path: str) -> tuple[log_pb2.Command, log_pb2.P
     return command, addition
 
 
-def test_wrong_replacement_is_refused_by_every_replica(cluster: Demo, work: WorkTree) -> None:
+def test_consolidated_pack_that_lacks_an_object_is_refused_by_follower_and_leader(
+    cluster: Demo, work: WorkTree
+) -> None:
     demo, path = cluster, "upkeep/forged"
     push_many(demo, work, path, 3)
     before = check_replicas(demo, path, "n1")

@@ -38,7 +38,9 @@ def send_most(cluster, sending, *peers):
 
 
 @pytest.mark.parametrize("is_thin", [False, True])
-def test_a_pack_reaches_the_peers_once_and_before_its_last_byte(cluster, path, tmp_path, is_thin):
+def test_pack_is_streamed_to_each_peer_once_while_the_client_is_still_uploading(
+    cluster, path, tmp_path, is_thin
+):
     node, *peers = roles(cluster)
     with pushing(cluster.url(node, path), random_push(0)[0]) as sending:
         sending.finish()

@@ -143,7 +143,9 @@ def test_large_upload_streams_to_the_voters_and_blocks_no_other_write(
 
 
 @pytest.mark.parametrize("size", [1000, 5 * MIB])
-def test_a_wrong_hash_leaves_nothing_on_any_node(cluster: Demo, path: str, size: int) -> None:
+def test_lfs_upload_with_a_wrong_hash_is_refused_and_leaves_no_file_on_any_node(
+    cluster: Demo, path: str, size: int
+) -> None:
     content, lfs = os.urandom(size), lfs_at(cluster, "n2", path)
     assert lfs.follow(lfs.link("upload", content), content[::-1]).status == 422
     eventually(lambda: not any(arriving_bytes(cluster, name) for name in cluster.nodes))

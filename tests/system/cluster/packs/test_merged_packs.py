@@ -51,7 +51,9 @@ def test_merged_packs_are_freed_before_a_push_is_refused_for_disk_space(tmp_path
         assert "gap" not in demo.cli("backup", "status").stdout
 
 
-def test_low_disk_space_frees_merged_packs_unless_the_sweep_is_off(tmp_path, work):
+def test_low_disk_space_deletes_packs_replaced_by_a_merge_unless_storage_sweep_is_false(
+    tmp_path, work
+):
     with Demo(tmp_path / "demo", nodes=1) as demo:
         data_dir, short = demo.nodes["n1"].data_dir, {"QUOREPO_STORAGE__RESERVE_BYTES": str(2**60)}
         for _ in range(2):

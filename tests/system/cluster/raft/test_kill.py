@@ -95,7 +95,7 @@ def _propose(demo: Demo, node: str, proposed: log_pb2.Command) -> log_pb2.Result
     return asyncio.run(ask())
 
 
-def test_shared_entry_is_applied_once_despite_a_leader_kill(
+def test_log_entry_of_batched_pushes_is_applied_once_despite_a_leader_kill(
     reused_cluster: Demo, work: WorkTree, tmp_path: Path, path: str
 ) -> None:
     """It dies with the members' rows uncommitted and their pack unwritten."""

@@ -48,7 +48,7 @@ def start(demo):
     demo.wait_until_serving("n1")
 
 
-def test_cluster_copy_cannot_expire_tier_files_whether_or_not_the_original_runs(
+def test_cluster_started_from_copied_disks_cannot_delete_files_in_the_shared_tier(
     clusters, work, tmp_path
 ):
     real, copy = clusters
@@ -75,7 +75,9 @@ def test_cluster_copy_cannot_expire_tier_files_whether_or_not_the_original_runs(
     assert "deleted: 0 files" in real.cli(*EXPIRE).stdout
 
 
-def test_outdated_cluster_copy_needs_force_to_forget_the_original(clusters, work):
+def test_cluster_on_stale_disk_copies_needs_force_to_remove_the_originals_tier_registration(
+    clusters, work
+):
     real, copy = clusters
     push_and_evict(real, work, "later")
     forget = ("tier", "forget", f"{real.status()['cluster_id']}-copy", "--yes", "--wait=0s")
@@ -93,7 +95,9 @@ def test_outdated_cluster_copy_needs_force_to_forget_the_original(clusters, work
 
 
 @pytest.mark.slow
-def test_recovered_copy_can_forget_the_original_cluster_only_after_it_stops(clusters, tmp_path):
+def test_cluster_recovered_from_disk_copies_cannot_drop_a_live_originals_tier_registration(
+    clusters, tmp_path
+):
     real, copy = clusters
     real_id = real.status()["cluster_id"]
     config = str(copy.directory / "config/n1.toml")
@@ -107,7 +111,9 @@ def test_recovered_copy_can_forget_the_original_cluster_only_after_it_stops(clus
 
 
 @pytest.mark.parametrize("is_quiet", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_a_copy_deletes_nothing_in_the_backup_of_a_running_cluster(tmp_path, work, is_quiet):
+def test_cluster_started_from_copied_disks_cannot_delete_from_the_originals_backup(
+    tmp_path, work, is_quiet
+):
     """The copy of a quiet cluster appends to the archive first."""
     archive = tmp_path / "backup"
     with (

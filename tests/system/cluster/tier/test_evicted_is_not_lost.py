@@ -96,7 +96,7 @@ def test_voters_load_evicted_packs_to_check_a_consolidation_and_a_prune(
     client.tier.evict("upkeep")
 
 
-def test_raw_archive_merge_and_fork_load_an_evicted_repository_with_lfs(
+def test_raw_download_archive_merge_and_fork_reload_evicted_lfs_files_from_the_tier(
     demo, client, work, tmp_path
 ):
     files = {name: name.encode() * 1000 for name in ("first", "second")}

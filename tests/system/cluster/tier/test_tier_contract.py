@@ -14,7 +14,9 @@ def packs_of(demo, name):
     return list((demo.nodes[name].data_dir / "groups/1").rglob("*.pack"))
 
 
-def test_an_evicted_repository_is_listed_without_a_load_and_cloned_from_every_node(tmp_path, work):
+def test_evicted_repository_lists_refs_without_downloading_packs_and_clones_from_every_node(
+    tmp_path, work
+):
     with Demo(tmp_path / "demo", f"--set=tier.url={(tmp_path / 'tier').as_uri()}") as demo:
         work.commit("large", {"large": os.urandom(9 * 2**20)})
         work.git("push", demo.url("n1", "team/app"), "main")

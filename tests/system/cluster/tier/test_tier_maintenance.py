@@ -30,7 +30,9 @@ def check_app(demo, name, folder):
     assert lfs_at(demo, name, "app").download(b"file") == b"file"
 
 
-def test_pushes_outlast_an_outage_and_an_emptied_tier_is_refilled_from_the_backup(tmp_path, work):
+def test_pushes_work_in_a_tier_outage_up_to_the_backlog_limit_and_backup_refills_a_lost_tier(
+    tmp_path, work
+):
     tier = tmp_path / "tier"
     options = [f"--set={name}.url={(tmp_path / name).as_uri()}" for name in ("tier", "backup")]
     with Demo(tmp_path / "demo", *options, "--set=tier.backlog_bytes_max=15000", nodes=1) as demo:
@@ -62,7 +64,7 @@ def test_pushes_outlast_an_outage_and_an_emptied_tier_is_refilled_from_the_backu
 
 
 @pytest.mark.slow
-def test_evictions_loads_and_the_check_heal_the_tier_from_any_disk(tmp_path, work):
+def test_files_lost_from_the_tier_are_uploaded_again_from_any_node_that_has_them(tmp_path, work):
     tier = tmp_path / "tier"
     with Demo(tmp_path / "demo", f"--set=tier.url={tier.as_uri()}") as demo:
         work.commit("first", {"file": os.urandom(100_000)})

@@ -175,7 +175,7 @@ def test_a_push_without_an_answer_is_unknown_and_not_lost(demo, arrives):
     assert code == 0
 
 
-def test_a_balancers_outage_above_the_limit_fails_the_check(demo):
+def test_load_balancer_outage_longer_than_max_outage_fails_the_check(demo):
     refusals = [(503, b"")] * 3  # a second apart
 
     def answer(path, body, forward):
@@ -270,7 +270,7 @@ def test_frozen_node_is_not_counted_as_a_cluster_outage(demo):
     assert (report["lost_pushes"], report["stale_reads"]) == (0, 0)
 
 
-def test_a_killed_endpoint_loses_nothing_and_fails_the_check_while_it_is_down(demo):
+def test_check_fails_but_reports_no_lost_push_while_the_node_it_connected_to_is_down(demo):
     with running(demo, "--duration=15s") as process:
         demo.kill("n1")
         code, report, _ = finish(process)

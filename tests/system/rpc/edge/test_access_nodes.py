@@ -100,7 +100,7 @@ def frozen(demo, *names):
     return standing_still(cores + [demo.nodes[name].pid for name in names])
 
 
-def test_a_key_that_one_node_learned_works_on_all_while_the_issuer_is_down(demo):
+def test_rotated_oidc_key_fetched_by_one_node_works_on_all_while_the_issuer_is_down(demo):
     client = quorepo.Client(demo.nodes["n1"].grpc, token=demo.token)
     with serving_provider() as ci, client:
         client.access.add_oidc_issuer(ci.name, ci.url, audience=AUDIENCE)
@@ -178,7 +178,7 @@ def test_a_revocation_ends_a_watch_and_a_bundle_url_on_another_node(demo):
 
 
 @needs_openssh
-def test_a_removed_key_ends_its_connection_on_another_node(demo, tmp_path):
+def test_removing_an_ssh_key_ends_its_open_connection_on_another_node(demo, tmp_path):
     user, key = new_user(demo).user, tmp_path / "key"
     added = call_at(demo, "n2", "UserService/AddKey", user=user, public_key=make_key(key))
     address = status(demo, "n2").nodes[1].ssh_address

@@ -411,7 +411,7 @@ def test_archive_download_ends_with_a_reset_when_its_front_dies(node):
         begun.read()
 
 
-def test_a_plain_api_stream_is_refused_over_http_1_0_also_after_http_1_1(node):
+def test_streaming_api_call_over_http_1_0_is_refused_even_on_a_connection_that_used_http_1_1(node):
     client = node.connect().sock
     call = json.dumps({"repository": "large", "oid": "1" * 40})
     headers = f"Host: a\r\nAuthorization: Bearer {node.demo.token}\r\nContent-Length: {len(call)}"
@@ -685,7 +685,7 @@ def test_the_edge_gets_the_clients_address_whatever_the_client_claims(node, work
     assert b" 400 " in client.recv(100)
 
 
-def test_the_relay_reads_an_upload_only_as_fast_as_the_edge(node):
+def test_upload_relayed_by_a_front_process_has_backpressure(node):
     lfs, content = lfs_at(node.demo, "n1", "large"), os.urandom(MIB) * 64
     upload = lfs.begin(lfs.link("upload", content), len(content))
     node.stack.callback(upload.close)
@@ -791,7 +791,9 @@ def test_the_edge_serves_while_all_fronts_hang(node):
         assert "n1 has a front that does not answer" in node.demo.cli("top").stderr
 
 
-def test_without_its_edge_the_node_is_not_ready_and_no_push_is_retried(node, work, path):
+def test_edge_process_crash_makes_the_node_unready_and_fronts_do_not_replay_the_push(
+    node, work, path
+):
     first, hook = node.push(work, path), node.hook(path)
     (edge,), kept = node.pids("edge"), node.at_each_front()
     hook.answer = lambda asked: os.kill(edge, signal.SIGKILL) or YES
@@ -806,7 +808,7 @@ def test_without_its_edge_the_node_is_not_ready_and_no_push_is_retried(node, wor
     assert (len(hook.asked), refs_of(node.demo.url("n1", path))["HEAD"]) == (1, first)
 
 
-def test_a_stop_lets_relayed_writes_and_clones_finish_and_keeps_their_audit(node):
+def test_shutdown_lets_uploads_and_clones_at_fronts_finish_and_writes_their_audit_records(node):
     lfs, content, user = lfs_at(node.demo, "n1", "large"), os.urandom(1000), new_user(node.demo)
     upload = lfs.begin(lfs.link("upload", content), len(content))
     node.stack.callback(upload.close)
@@ -882,7 +884,7 @@ def test_git_still_works_on_all_fronts_after_a_certificate_renewal_omits_the_cha
 
 
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here (unshare --mount)")
-def test_a_full_disk_frees_no_pack_that_a_front_reads(node, work, path):
+def test_low_disk_cleanup_keeps_a_replaced_pack_while_a_front_process_reads_it(node, work, path):
     def retired():
         return set(node.disk.glob("groups/1/retired/packs/*.pack"))
 

@@ -18,7 +18,7 @@ STORAGE = 1
 CLIENTS, COMMITS = 6, 6
 
 
-def test_every_commit_lands_once_though_the_leader_is_killed(
+def test_concurrent_pushes_to_refs_land_add_each_commit_once_despite_a_leader_kill(
     tmp_path: Path, work: WorkTree
 ) -> None:
     key = tmp_path / "key"

@@ -67,7 +67,7 @@ def test_git_lfs_locks_a_file_against_the_push_of_another_user(cluster, path, tm
     assert bob.user in cluster.cli("lfs", "unlock", path, "a.bin", "--force").stdout
 
 
-def test_every_replica_checks_a_prune_and_drops_the_same_files(cluster, path, tmp_path):
+def test_prune_drops_the_same_unreferenced_lfs_files_on_every_replica(cluster, path, tmp_path):
     tree, remote = LfsTree(tmp_path / "work"), cluster.url("n1", path)
     tree.commit("kept", {"a.bin": b"kept"})
     tree.commit("gone", {"a.bin": b"gone"})

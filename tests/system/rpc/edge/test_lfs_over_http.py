@@ -47,7 +47,9 @@ def test_migrated_history_is_pushed_and_a_download_resumes(cluster, tmp_path, pa
     assert (clone.path / "movie.raw").read_bytes() == content
 
 
-def test_every_node_takes_a_token_and_repairs_a_lost_file(cluster, tmp_path, path):
+def test_lfs_transfer_token_works_on_every_node_and_a_lost_lfs_file_is_repaired(
+    cluster, tmp_path, path
+):
     content = os.urandom(1000)
     n1, n2, n3 = (
         Lfs(urlsplit(node.http).netloc, path, cluster.token) for node in cluster.nodes.values()

@@ -135,7 +135,7 @@ def test_other_requests_pass_while_5000_watchers_of_one_repository_get_events(tm
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_10000_idle_webhooks_add_little_to_a_creation(sites):
+def test_10000_idle_webhooks_barely_slow_repository_creation(sites):
     with client_of(sites[0]) as plain, client_of(sites[1]) as full, receiving() as receiver:
         clients, numbers = dict(zip(sites, (plain, full), strict=True)), itertools.count()
         plain.users.add("ada")
@@ -165,7 +165,7 @@ def test_10000_idle_webhooks_add_little_to_a_creation(sites):
     assert idle < 0.05
 
 
-def test_an_idle_watcher_gets_the_events_inside_a_snapshot(tmp_path):
+def test_watcher_on_a_node_that_catches_up_by_raft_snapshot_misses_no_event(tmp_path):
     short_log = ("--set=raft.compaction_entries_min=8", "--set=raft.trailing_entries=2")
     with Demo(tmp_path / "demo", *short_log) as demo:
         away = min(set(demo.nodes) - {demo.leader(0), leader := demo.leader(1)})

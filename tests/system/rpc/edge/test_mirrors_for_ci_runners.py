@@ -117,7 +117,9 @@ def test_forge_sends_a_commit_only_once_for_ci_jobs_on_all_nodes(team, runner):
     assert "forge/acme/app" in team.demo.cli("mirror", "list", "forge/").stdout
 
 
-def test_a_job_gets_a_pull_request_that_no_branch_reaches(team, runner):
+def test_ci_job_checks_out_a_pull_request_ref_through_the_mirror_after_its_branch_is_deleted(
+    team, runner
+):
     team.push(runner)
     pull = team.gitea.api("POST", "repos/acme/app/pulls", base="main", head=runner, title="more")
     team.work.git("push", "origin", f":{runner}")
@@ -125,7 +127,9 @@ def test_a_job_gets_a_pull_request_that_no_branch_reaches(team, runner):
     team.check_out_through_the_cache(runner, token, f"refs/pull/{pull['number']}/head")
 
 
-def test_a_job_pushes_to_the_forge(team, runner, tmp_path):
+def test_ci_job_that_cloned_through_the_mirror_can_push_to_the_upstream_forge(
+    team, runner, tmp_path
+):
     team.push("main")
     steps = f"""
         echo {runner} > a.bin; git commit -am built; git lfs update

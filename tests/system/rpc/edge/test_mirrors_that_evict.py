@@ -86,7 +86,9 @@ def test_documented_steps_remove_a_leaked_secret_from_a_mirror(demo, tmp_path, w
 
 
 @pytest.mark.slow  # a reader's lease lasts a minute
-def test_eviction_spares_another_nodes_reader_and_frees_every_disk(demo, tmp_path):
+def test_cache_eviction_keeps_a_repository_being_read_and_deletes_an_idle_one_on_all_nodes(
+    demo, tmp_path
+):
     data = {name: random.Random(name).randbytes(600_000) for name in ("read", "old", "new")}
     large = {hashlib.sha256(each[:300_000]).hexdigest(): each[:300_000] for each in data.values()}
     hangs, ends, jobs = threading.Event(), threading.Event(), iter(range(10_000))

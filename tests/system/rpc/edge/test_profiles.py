@@ -139,7 +139,9 @@ def test_a_second_profile_is_refused_until_the_first_ones_client_leaves(demo):
     ("node", "duration_s", "message"),
     [("n9", 1, "no node 'n9'"), *(("n1", s, "0.1 to 120") for s in (-1, 121, float("nan")))],
 )
-def test_a_wrong_request_is_refused(demo, node, duration_s, message):
+def test_profile_request_with_an_unknown_node_or_invalid_duration_is_refused(
+    demo, node, duration_s, message
+):
     request = observation_pb2.ProfileRequest(node=node, duration_s=duration_s)
     with connect(demo, "n1") as client, pytest.raises(quorepo.errors.ApiError, match=message):
         client.call(request)

@@ -93,7 +93,9 @@ def test_caching_mirror_matches_a_changing_upstream_for_more_seeds(demo, tmp_pat
         compare_with_forge(demo, client, tmp_path / f"seed{seed}", seed, 20, decides=bool(seed % 2))
 
 
-def test_all_nodes_of_a_cache_share_its_first_download(demo, source, work, tmp_path):
+def test_concurrent_first_clones_of_a_caching_mirror_on_all_nodes_download_upstream_once(
+    demo, source, work, tmp_path
+):
     downloads, proceed = hold_downloads(source)
     with connect(demo) as client, ThreadPoolExecutor(3) as pool:
         add_cache(client, source, "once/")
@@ -146,7 +148,7 @@ def test_clone_through_a_caching_mirror_survives_a_kill_of_the_downloading_node(
 
 @pytest.mark.slow
 @needs_openssh
-def test_a_learner_fills_a_cache_over_http_and_ssh(source, work, tmp_path):
+def test_clone_at_a_raft_learner_fills_a_caching_mirror_over_http_and_ssh(source, work, tmp_path):
     make_key(key := tmp_path / "key")
     source.authorization = "Bearer stored"
     with Demo(tmp_path / "demo", *OPEN, "--ssh-key", f"{key}.pub") as demo, connect(demo) as client:

@@ -83,7 +83,7 @@ def test_path_works_with_and_without_git_suffix(cluster: Demo, work: WorkTree, p
         (["zeta"], "refs/heads/zeta"),
     ],
 )
-def test_head_follows_the_first_push(
+def test_first_push_points_head_at_main_then_master_then_its_only_branch(
     cluster: Demo, work: WorkTree, path: str, branches: list[str], head: str
 ) -> None:
     work.commit("first")

@@ -34,7 +34,7 @@ for name in ("blake2b", "blake2s", "md5"):
 """
 
 
-def test_a_push_the_api_and_the_cli_work(tmp_path):
+def test_push_api_and_cli_work_on_a_python_without_md5_blake2_or_utf8_streams(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
     demo = Demo(tmp_path / "demo", "--set=workers.fronts=1", nodes=1)
     demo.environment = {"PYTHONPATH": str(tmp_path), "PYTHONIOENCODING": "latin-1"}

@@ -120,7 +120,7 @@ def test_unavailable_backup_figures_are_shown_as_not_known(group, line, kinds, c
     ]
 
 
-def test_a_follower_keeps_its_journal_within_the_limits():
+def test_follower_keeps_unarchived_entries_only_within_its_journal_and_disk_limits():
     def pinned(*heard, journal_bytes=1000, free_bytes=2 << 30, is_low=False):
         host = SimpleNamespace(status=lambda _: SimpleNamespace(term=2))
         space = SimpleNamespace(

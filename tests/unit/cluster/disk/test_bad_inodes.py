@@ -116,7 +116,7 @@ def test_recovery_refuses_a_disk_with_an_unreadable_file(cluster, name, options)
     assert cluster.is_unchanged("n1")
 
 
-def test_node_does_not_start_on_an_unreadable_marker(cluster):
+def test_node_does_not_start_if_a_recovery_marker_or_vote_file_is_unreadable(cluster):
     disk = cluster.folder / "n1"
     layout = GroupLayout(disk, 1)
     (layout.state_dir / "snapshot.tmp").mkdir()

@@ -286,7 +286,7 @@ def test_a_node_that_runs_is_not_replaced_by_a_machine_with_its_certificate() ->
     assert not already_running_error(host, [0], "n2", "n2@d2")
 
 
-async def test_only_the_leader_changes_an_address() -> None:
+async def test_follower_does_not_change_a_replicas_address_and_names_the_leader() -> None:
     host: Any = Host("follower")
     assert await move_replica(host, [0], "n2@d1", "new:1") == "group 0 is led by n1@d1"
     assert not await move_replica(host, [0], "n2@d1", "old:1")

@@ -95,7 +95,7 @@ async def test_founder_that_crashed_after_writing_the_record_resumes_with_the_sa
     assert {one.cluster_id for one in identities} == {recorded}
 
 
-async def test_founder_that_loses_its_volume_during_bootstrap_waits_for_a_new_record(
+async def test_founder_that_loses_its_volume_during_bootstrap_waits_for_a_reset_config_map(
     pods, api
 ) -> None:
     founder, *others = pods.start(*ADDRESSES)
@@ -121,7 +121,9 @@ async def test_former_members_with_wiped_disks_do_not_bootstrap_despite_an_empty
 
 
 @pytest.mark.parametrize("cause", ["does not exist", "HTTP 401", "CERTIFICATE_VERIFY_FAILED"])
-async def test_bootstrap_waits_until_the_record_is_readable(pods, api, tmp_path, caplog, cause):
+async def test_bootstrap_waits_until_the_cluster_config_map_is_readable(
+    pods, api, tmp_path, caplog, cause
+):
     ca_file = tmp_path / "account/ca.crt"
     trusted = ca_file.read_bytes()
     if cause == "does not exist":
@@ -149,7 +151,9 @@ async def test_empty_founders_join_a_restored_node(pods: Pods, api: Api, tmp_pat
     assert {one.cluster_id for one in identities} == {"restored"}
 
 
-async def test_concurrent_write_of_the_record_is_not_overwritten(pods: Pods, api: Api) -> None:
+async def test_concurrent_write_to_the_cluster_config_map_is_not_overwritten(
+    pods: Pods, api: Api
+) -> None:
     api.before_update = lambda: api.put(RECORD, data={"cluster-id": "other", "founders": "n1@0"})
     recorded = await pods.record.fill(FoundingRecord("mine", frozenset({"n1@1"})))
     assert recorded == FoundingRecord("other", frozenset({"n1@0"}))
@@ -166,7 +170,9 @@ async def test_unrelated_config_map_is_not_overwritten(pods: Pods, api: Api) -> 
     assert api.objects[RECORD]["data"] == {"quorepo.toml": "…"}
 
 
-async def test_member_refills_a_recreated_record(pods: Pods, api: Api, caplog) -> None:
+async def test_member_writes_the_cluster_record_again_into_a_recreated_config_map(
+    pods: Pods, api: Api, caplog
+) -> None:
     member, *_ = await asyncio.gather(*pods.start(*ADDRESSES))
     before = api.objects.pop(RECORD)["data"]
     keeper = asyncio.create_task(refill_record_forever(pods.record, member, 0.01))

@@ -234,7 +234,7 @@ def test_damaged_identity_is_refused(tmp_path: Path, content: str) -> None:
         NodeIdentity.open(tmp_path, "n1")
 
 
-def test_newer_format_is_refused(tmp_path: Path) -> None:
+def test_identity_file_of_a_newer_format_is_fatal(tmp_path: Path) -> None:
     NodeIdentity.open(tmp_path, "n1")
     path = tmp_path / "node.json"
     path.write_bytes(encode_checked(decode_checked(path.read_bytes()) | {"format_version": 99}))

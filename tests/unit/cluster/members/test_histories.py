@@ -54,7 +54,7 @@ def test_two_logs_are_compared_by_terms_and_times(one, other, expected):
         (trail("25- 36-", first=5), True),  # the compacted entries may be changes
     ],
 )
-def test_a_log_is_behind_unless_the_other_adds_only_noops(other, expected):
+def test_log_counts_as_behind_a_longer_log_unless_the_extra_entries_are_all_noops(other, expected):
     own = trail("11 12", certain=1)
     assert own.is_behind(other) == expected
     assert not other.is_behind(own)

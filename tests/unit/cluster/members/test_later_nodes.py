@@ -53,7 +53,9 @@ async def test_a_founder_may_be_listed_by_another_address(machines, secret) -> N
     assert machines.members == set()
 
 
-async def test_a_node_that_was_a_member_waits_for_an_operator(machines, secret) -> None:
+async def test_former_member_with_a_wiped_disk_waits_for_an_operator_to_add_it(
+    machines, secret
+) -> None:
     await asyncio.gather(*(machines.start(n, secret_file=secret) for n in (*ADDRESSES, "n4")))
     await machines.stop("n4")
     machines.wipe("n4")

@@ -137,7 +137,7 @@ def test_learner_counts_as_caught_up_after_a_short_replication_round() -> None:
     assert rounds.caught_up(status(four)) == {"n4@d"}
 
 
-def test_permanent_learner_is_promoted_only_on_request() -> None:
+def test_node_added_as_learner_only_is_promoted_only_on_an_explicit_request() -> None:
     four = configuration(ME, "n2@b", "n3@c", learners=("n4@d",))
     assert step(status(four), change(ADD, "n4@d", keep=True), kept=("n4@d",)) is None
     assert is_done(change(ADD, "n4@d", keep=True), four)
@@ -147,7 +147,7 @@ def test_permanent_learner_is_promoted_only_on_request() -> None:
     assert promoted.kind == "promote"
 
 
-def test_a_learner_whose_promotion_was_cancelled_votes_once_it_has_caught_up() -> None:
+def test_caught_up_learner_is_promoted_automatically_without_a_running_membership_change() -> None:
     """Until then it holds nothing up: nobody waits for it."""
     four = configuration(ME, "n2@b", "n3@c", learners=("n4@d",))
     assert step(status(four, silent=("n4@d",)), None) is None
@@ -187,7 +187,7 @@ def test_leader_being_removed_hands_over_without_waiting_for_the_other_groups() 
     assert gone.kind == "transfer"
 
 
-def test_replace_removes_the_old_replica_first_and_permanently() -> None:
+def test_node_replacement_permanently_removes_the_old_replica_before_adding_the_new_one() -> None:
     running = change(REPLACE, "n2@new", former="n2@b")
     first = step(status(THREE, silent=("n2@b",)), running)
     assert first is not None
@@ -285,7 +285,7 @@ def test_undrained_voter_becomes_eligible_while_the_leaders_removal_waits() -> N
     assert (gone.kind, gone.target) == ("transfer", "n2@b")
 
 
-def test_node_that_removed_its_old_replica_to_rejoin_is_still_expected() -> None:
+def test_node_that_removed_its_own_replica_to_rejoin_still_counts_as_an_expected_member() -> None:
     """Found by `test_node_replacement_completes_after_the_leader_is_killed`.
 
     Leaders died in between in every group.

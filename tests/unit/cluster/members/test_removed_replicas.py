@@ -104,7 +104,7 @@ def roster(*configurations: log_pb2.Configuration) -> Roster:
     return Roster(lambda: configurations)
 
 
-def test_only_removed_replicas_are_refused() -> None:
+def test_peer_is_refused_only_if_its_replica_id_is_recorded_as_removed() -> None:
     known = roster(configuration(LEADER, "n2@new", removed=("n2@b", "n3@c")))
     for heard in (LEADER, "n2@new", "n2@newer", "n3@d", "n9@x"):
         assert known.replica_problem(heard) == ""

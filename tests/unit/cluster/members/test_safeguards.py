@@ -38,7 +38,7 @@ async def test_new_disk_has_incomplete_safeguards_until_a_member_reports_its_set
 
 
 @pytest.mark.parametrize(("others", "incomplete"), [("n1 n2 n3 n5", True), ("n1 n5", False)])
-async def test_settings_from_other_new_disks_suffice_only_if_they_are_a_majority(
+async def test_new_disk_trusts_the_safety_settings_of_other_new_disks_only_if_they_are_a_majority(
     tmp_path, others, incomplete
 ):
     """Nodes that are added together must hear an old one, but founders have only each other."""
@@ -86,13 +86,15 @@ async def test_damaged_safeguards_file_counts_as_incomplete_until_rewritten(tmp_
     assert start(tmp_path, "n2").in_force() == STRICT
 
 
-async def test_one_fully_informed_member_completes_the_safeguards_of_a_new_disk(tmp_path):
+async def test_new_disk_learns_all_safety_settings_from_one_member_that_knows_them_all(tmp_path):
     new = start(tmp_path, "n5", is_new_disk=True)
     await new.record_statuses(["n1", "n2", "n3", "n4"], [status_of(start(tmp_path, "n1", STRICT))])
     assert new.in_force() == STRICT
 
 
-async def test_upgraded_disk_has_complete_safeguards_without_hearing_from_members(tmp_path):
+async def test_existing_disk_without_a_safeguards_file_uses_its_own_settings_without_waiting(
+    tmp_path,
+):
     old = start(tmp_path, "n2")
     assert read_safeguards(tmp_path / "n2") is None
 

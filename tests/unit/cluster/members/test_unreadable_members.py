@@ -37,7 +37,7 @@ async def test_level_does_not_rise_while_the_member_table_is_unreadable():
     driver.propose_own.assert_not_called()
 
 
-async def test_a_drained_node_does_not_become_eligible_to_lead():
+async def test_drained_node_stays_ineligible_to_lead_while_the_member_table_is_unreadable():
     drained = voter("n2", "n2@b", "n2:1")
     drained.may_lead = False
     host, _ = await reconcile(drained)

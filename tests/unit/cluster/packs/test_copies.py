@@ -40,7 +40,9 @@ def send_slowly(progress, size_mb):
 @pytest.mark.parametrize(
     ("leader_mb", "other_mb", "kept"), [(2, 3, "leader"), (1, 5, "other"), (6, 11, "other")]
 )
-async def test_only_one_of_two_slow_copies_runs_at_a_time(copies, leader_mb, other_mb, kept):
+async def test_two_slow_pack_transfers_to_peers_run_one_after_the_other(
+    copies, leader_mb, other_mb, kept
+):
     send_slowly(copies.running["leader"].progress, leader_mb)
     send_slowly(copies.running["other"].progress, other_mb)
     copies.update()
@@ -84,7 +86,7 @@ async def test_push_waits_for_a_progressing_copy_while_raft_reconnects(copies, l
     assert copies.may_succeed()
 
 
-async def test_progressing_copy_survives_a_short_loss_of_the_raft_connection(monkeypatch):
+async def test_progressing_pack_transfer_survives_a_short_loss_of_the_raft_connection(monkeypatch):
     monkeypatch.setattr(transfers, "_POLL_INTERVAL_S", 0)
     checks = []
 

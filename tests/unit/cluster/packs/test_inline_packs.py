@@ -111,7 +111,9 @@ def test_apply_writes_the_pack_of_an_entry(disk: Disk) -> None:
     assert not disk.paths(3)[0].exists()
 
 
-def test_damaged_rows_do_not_keep_a_start_from_restoring_packs(disk: Disk) -> None:
+def test_start_restores_inline_packs_from_the_journal_although_the_packs_table_lost_rows(
+    disk: Disk,
+) -> None:
     disk.paths(1)[0].unlink()
     disk.paths(1)[1].unlink()
     with contextlib.closing(sqlite3.connect(disk.store.path, isolation_level=None)) as state:
@@ -122,7 +124,7 @@ def test_damaged_rows_do_not_keep_a_start_from_restoring_packs(disk: Disk) -> No
     assert not disk.paths(3)[0].exists()
 
 
-def test_torn_packs_are_restored_without_a_state(disk: Disk) -> None:
+def test_torn_packs_are_restored_from_the_journal_without_the_state_database(disk: Disk) -> None:
     disk.paths(2)[0].unlink()
     disk.paths(2)[0].write_bytes(b"torn")
 
@@ -367,7 +369,7 @@ def test_packs_are_synced_before_the_state_sync_that_allows_compaction(
         assert failpoints.hit_count("layout.store.before_dir_fsync") == 1
 
 
-def test_a_file_that_was_moved_away_does_not_fail_the_sync(disk: Disk) -> None:
+def test_syncing_inline_packs_succeeds_if_a_pack_file_is_already_gone(disk: Disk) -> None:
     for path in disk.paths(1):
         path.unlink()
     sync_packs(disk.layout, [(REPOSITORY, inline(n).digest) for n in (1, 2)])
@@ -397,7 +399,7 @@ def test_hard_link_gets_its_final_name_only_after_fsync(
     assert list(disk.layout.quarantine.iterdir()) == []
 
 
-async def test_inline_pack_is_appended_at_once_but_its_replacement_waits_for_apply(
+async def test_entry_with_an_inline_pack_is_appended_at_once_but_a_repack_of_it_waits_for_apply(
     disk: Disk,
 ) -> None:
     held = DurablePacks()

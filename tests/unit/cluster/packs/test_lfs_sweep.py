@@ -71,7 +71,9 @@ def test_file_is_kept_if_its_log_entry_arrives_during_the_sweep(replica: Replica
     assert replica.keeps()
 
 
-def test_a_file_stays_while_a_fork_has_it_and_for_the_retention(replica: Replica) -> None:
+def test_lfs_file_is_kept_while_a_fork_has_it_and_for_the_retention_period_afterwards(
+    replica: Replica,
+) -> None:
     replica.commit(
         adding(FILE),
         log_pb2.ForkRepository(repository_id=FORK, source_id=REPOSITORY),
@@ -86,7 +88,7 @@ def test_a_file_stays_while_a_fork_has_it_and_for_the_retention(replica: Replica
     assert not replica.keeps()
 
 
-def test_a_file_stays_while_its_repository_can_be_undeleted(replica: Replica) -> None:
+def test_lfs_file_is_kept_while_its_repository_can_be_undeleted(replica: Replica) -> None:
     retention_ms = int(3000 * RETIRED_S)
     deletion = log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=retention_ms)
     replica.commit(adding(FILE), deletion)
@@ -164,7 +166,7 @@ async def test_a_purge_starts_no_sweep_while_the_disk_has_space(replica, monkeyp
     sweeper.sweep.assert_not_awaited()
 
 
-def test_emptying_a_tombstone_starts_no_second_retention_and_spares_a_fork(replica):
+def test_clearing_a_deleted_repositorys_rows_frees_its_lfs_files_unless_a_fork_has_them(replica):
     replica.upload(b"later")
     replica.commit(
         adding(FILE),
@@ -184,7 +186,9 @@ def test_unreferenced_file_is_kept_while_a_base_backup_runs(replica: Replica) ->
 
 
 @pytest.mark.parametrize("need", [None, "a fork", "a deleted fork", "a new upload"])
-def test_an_eviction_frees_a_file_at_once_unless_it_is_needed(replica: Replica, need) -> None:
+def test_evicting_a_repository_frees_its_lfs_file_unless_a_fork_or_new_upload_needs_it(
+    replica: Replica, need
+) -> None:
     replica.log.now_ms = int(1000 * time.time()) + (-600_000 if need == "a new upload" else 5000)
     replica.commit(adding(FILE))
     if need in ("a fork", "a deleted fork"):

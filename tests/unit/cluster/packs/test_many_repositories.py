@@ -301,7 +301,9 @@ def restart(replica):
     return thread
 
 
-def test_a_start_costs_the_same_among_many_repositories(template, costs, monkeypatch):
+def test_cost_of_a_node_start_does_not_grow_with_the_number_of_repositories(
+    template, costs, monkeypatch
+):
     monkeypatch.setattr(apply, "_TIDY_PAGE", 2)
     seen = []
     for replica in (template(3), template(30)):

@@ -51,7 +51,7 @@ async def test_merged_packs_are_freed_only_up_to_the_slowest_reader_follower_or_
 
 
 @pytest.mark.parametrize(("seen_by_writer", "size"), [(1020, 100), (990, 1)])
-async def test_writer_gets_space_although_the_cached_free_space_is_stale(
+async def test_writer_on_a_full_disk_gets_merged_packs_freed_despite_a_stale_free_space_cache(
     tmp_path, monkeypatch, seen_by_writer, size
 ):
     monkeypatch.setattr(merged_packs, "_POLL_INTERVAL_S", 0.001)

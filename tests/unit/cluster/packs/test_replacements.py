@@ -123,7 +123,9 @@ def gate_of(setup: Setup, arrived: asyncio.Event) -> StagedPackGate:
     )  # fmt: skip
 
 
-async def test_a_long_check_renews_the_retention_of_its_pack(setup: Setup, monkeypatch) -> None:
+async def test_long_repack_check_refreshes_the_new_packs_mtime_so_that_the_sweep_keeps_it(
+    setup: Setup, monkeypatch
+) -> None:
     """Otherwise the sweep takes the pack while the other replicas check it."""
     monkeypatch.setattr(replacements, "SHORT", RewriteLimit(0))
     result = setup.merged()
@@ -136,7 +138,7 @@ async def test_a_long_check_renews_the_retention_of_its_pack(setup: Setup, monke
 
 
 @pytest.mark.parametrize(("error", "tracebacks"), [(Unavailable, 0), (ValueError, 1)])
-async def test_after_the_caller_left_only_a_bug_logs_a_traceback(
+async def test_repack_check_failing_after_its_caller_cancelled_logs_a_traceback_only_for_a_bug(
     setup, monkeypatch, caplog, error, tracebacks
 ):
     ended = asyncio.Event()
@@ -185,7 +187,9 @@ class SlowFetcher:
         self._held.add(header.group, header.digest)
 
 
-async def test_replacement_behind_a_waiting_entry_is_checked_once(setup: Setup) -> None:
+async def test_repack_entry_behind_an_entry_that_waits_for_a_pack_is_checked_only_once(
+    setup: Setup,
+) -> None:
     """It was looked at early, judged by the packs that were there, and judged again at its turn."""
     fetcher, arrived = SlowFetcher(setup), asyncio.Event()
     gate = pack_gate(
@@ -212,7 +216,7 @@ async def test_replacement_behind_a_waiting_entry_is_checked_once(setup: Setup) 
     await setup.checks.close()
 
 
-async def test_replacement_that_lacks_objects_is_never_accepted(setup: Setup) -> None:
+async def test_repack_whose_new_pack_lacks_objects_is_never_accepted(setup: Setup) -> None:
     gate = gate_of(setup, asyncio.Event())
     command = setup.command(setup.merged(setup.digests[:2]))  # claims to replace all three
     data = command.SerializeToString()
@@ -225,7 +229,7 @@ async def test_replacement_that_lacks_objects_is_never_accepted(setup: Setup) ->
     await setup.checks.close()
 
 
-async def test_check_is_unavailable_not_rejected_if_old_packs_vanish_meanwhile(
+async def test_repack_check_raises_unavailable_if_the_old_packs_vanish_meanwhile(
     setup: Setup,
 ) -> None:
     """Another replacement overtook this one, and the sweep removed its packs. `repo prune` failed
@@ -242,7 +246,9 @@ async def test_check_is_unavailable_not_rejected_if_old_packs_vanish_meanwhile(
     await setup.checks.close()
 
 
-async def test_check_is_unavailable_not_rejected_if_a_local_pack_is_damaged(setup: Setup) -> None:
+async def test_repack_check_raises_unavailable_if_a_local_pack_index_is_damaged(
+    setup: Setup,
+) -> None:
     """It can't judge now, and `repo optimize` failed although the others could."""
     result = setup.merged()
     command = setup.command(result)
@@ -257,7 +263,7 @@ async def test_check_is_unavailable_not_rejected_if_a_local_pack_is_damaged(setu
     await setup.checks.close()
 
 
-async def test_check_is_unavailable_not_rejected_if_the_new_pack_is_missing(setup: Setup) -> None:
+async def test_repack_check_raises_unavailable_if_the_new_pack_is_missing(setup: Setup) -> None:
     result = setup.merged()
     setup.layout.quarantine_paths(result.digest)[0].unlink()
     with pytest.raises(Unavailable, match="is not on this node"):
@@ -265,7 +271,7 @@ async def test_check_is_unavailable_not_rejected_if_the_new_pack_is_missing(setu
     await setup.checks.close()
 
 
-async def test_replacement_in_a_deleted_repository_can_be_checked(setup: Setup) -> None:
+async def test_repack_of_a_deleted_repository_passes_its_check(setup: Setup) -> None:
     """A node that had applied the deletion, and had not seen the replacement before, did not let it
     into its log until the retention of deleted repositories was over. `repo optimize` was refused
     where a node had not applied an undeletion yet."""
@@ -286,7 +292,7 @@ async def test_missing_replacement_pack_is_fetched_before_its_check(setup: Setup
     await setup.checks.close()
 
 
-async def test_concurrent_callers_share_one_check(setup: Setup) -> None:
+async def test_concurrent_checks_of_the_same_repack_run_only_once(setup: Setup) -> None:
     body = setup.command(setup.merged()).replace_packs
     await asyncio.gather(*(setup.checks.check(GROUP, body) for _ in range(5)))
     await setup.checks.check(GROUP, body)
@@ -316,7 +322,9 @@ def header_of(result: IngestResult, command: log_pb2.Command) -> peer_pb2.PackHe
     )
 
 
-async def test_staged_replacement_is_acknowledged_only_when_it_is_right(setup: Setup) -> None:
+async def test_staged_repack_is_acknowledged_only_if_its_pack_is_complete_and_matches_its_command(
+    setup: Setup,
+) -> None:
     result = setup.merged()
     await setup.checks.check_staged(header_of(result, setup.command(result)))
     wrong = setup.merged(setup.digests[:2])
@@ -392,7 +400,7 @@ class Refs:
         self.store.apply_batch(self._log.entries[-1:], DiskActions(self._setup.layout))
 
 
-async def test_refused_prune_enters_the_log_once_a_push_makes_it_stale(
+async def test_prune_that_failed_its_check_may_be_appended_once_a_later_push_makes_it_stale(
     setup: Setup, monkeypatch
 ) -> None:
     """The leader lets an overtaken prune into the log, and a follower may check it before it has
@@ -524,7 +532,7 @@ async def test_node_does_not_approve_the_replacement_of_a_pack_that_it_lacks(
     await setup.checks.close()
 
 
-async def test_peer_refuses_a_wrong_replacement_and_takes_a_right_one(
+async def test_peer_stages_a_repacked_pack_only_if_it_matches_the_packs_that_it_replaces(
     tmp_path: Path, setup: Setup
 ) -> None:
     source, target = Node(tmp_path, "n1"), Node(tmp_path, "n2")
@@ -550,7 +558,9 @@ async def test_peer_refuses_a_wrong_replacement_and_takes_a_right_one(
         await setup.checks.close()
 
 
-async def test_short_merges_share_a_process_and_wait_for_no_long_check(setup: Setup) -> None:
+async def test_checks_of_small_repacks_share_one_process_and_do_not_wait_for_a_long_check(
+    setup: Setup,
+) -> None:
     checks = setup.checks
     try:
         async with checks._one_at_a_time:

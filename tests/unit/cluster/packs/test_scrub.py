@@ -573,7 +573,9 @@ async def test_a_damaged_pack_is_healed_from_another_repository_on_this_disk(nod
     assert node.held.has(GROUP, digest) == is_healed
 
 
-async def test_one_search_finds_the_good_copy_for_all_damaged_ones(node: Node, monkeypatch):
+async def test_scrub_searches_once_for_a_good_copy_of_a_pack_damaged_in_several_repositories(
+    node: Node, monkeypatch
+):
     damaged = [node.add_twin(name, b"rotten") for name in ("a", "b")]
     monkeypatch.setattr(scrub, "stored_page", pages := mock.Mock(wraps=scrub.stored_page))
     await one_pass(node.scrubber)
@@ -651,7 +653,9 @@ async def test_damaged_pack_that_no_node_has_is_healed_from_the_tier(node: Node,
     assert node.paths(digest)[0].read_bytes() == (CONTENTS[0] if is_stored else damaged)
 
 
-async def test_a_report_has_a_bounded_number_of_faults(node: Node, monkeypatch) -> None:
+async def test_scrub_report_lists_a_bounded_number_of_faults_but_the_metric_counts_all(
+    node: Node, monkeypatch
+) -> None:
     monkeypatch.setattr(scrub, "_FAULTS_MAX", 1)
     for digest in node.digests:
         flip(node.paths(digest)[0])
@@ -660,7 +664,9 @@ async def test_a_report_has_a_bounded_number_of_faults(node: Node, monkeypatch) 
 
 
 @pytest.mark.parametrize("fate", ["healed", "missing", "still damaged"])
-async def test_no_mmap_marker_is_removed_unless_the_pack_is_still_damaged(node: Node, fate):
+async def test_scrub_removes_a_packs_do_not_mmap_marker_unless_the_pack_is_still_damaged(
+    node: Node, fate
+):
     digest = node.digests[0]
     node.damage_what_others_have()
     if fate == "missing":

@@ -458,7 +458,9 @@ def among_many_tombstones(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.usefixtures("among_many_tombstones")
-def test_a_tombstone_is_checked_neither_before_it_is_due_nor_after_its_removal(replica) -> None:
+def test_sweep_considers_a_deleted_repository_only_from_its_expiry_until_its_removal(
+    replica,
+) -> None:
     def candidates_after_a_sweep():
         with mock.patch.object(replica.tombstones, "end", wraps=replica.tombstones.end) as end:
             replica.sweep()
@@ -572,7 +574,9 @@ def test_a_purged_folder_stays_while_a_replay_could_begin_before_the_purge(repli
     assert replica.sweep() == 0
 
 
-async def test_the_journal_is_wiped_only_after_a_purge_and_up_to_it(replica: Replica) -> None:
+async def test_sweep_erases_journal_entries_only_after_a_repository_purge_and_only_up_to_it(
+    replica: Replica,
+) -> None:
     sweeper = replica.new_sweeper(wipe_log=(wipe := mock.AsyncMock()))
     push(replica, 1)
     await sweeper.sweep(GROUP)
@@ -617,7 +621,9 @@ def test_purged_pack_is_kept_while_an_unapplied_entry_needs_it(replica: Replica)
     assert replica.stored(digest, "twin")
 
 
-def test_a_restore_starts_the_retention_again(replica: Replica) -> None:
+def test_cluster_restore_restarts_the_retention_period_of_a_deleted_repository(
+    replica: Replica,
+) -> None:
     push(replica, 1)
     replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
     replica.wait(2 * RETIRED_S)
@@ -732,7 +738,7 @@ def test_erasure_does_not_end_the_retention_of_a_forks_packs(replica: Replica) -
     assert not replica.kept_aside(shared)
 
 
-def test_evicted_repository_is_deleted_without_retention_and_later_entries_are_kept(
+def test_evicted_repository_is_swept_without_retention_and_later_log_entries_are_kept(
     replica: Replica,
 ) -> None:
     digest = replica.stage(1)
@@ -948,7 +954,7 @@ async def test_sweep_of_another_group_does_not_reset_the_time_blocked_by_a_backu
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_an_eviction_frees_merged_packs_unless_a_fork_had_them(replica, is_shared):
+def test_evicting_a_repository_frees_its_merged_packs_unless_a_fork_shared_them(replica, is_shared):
     digest = push(replica, 1)
     if is_shared:
         replica.commit(log_pb2.ForkRepository(repository_id="f" * 32, source_id=REPOSITORY))

@@ -162,7 +162,7 @@ def test_same_secret_derives_the_same_ca_on_every_node(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", ["", "password", "quorepo-bootstrap-1:short", "quorepo-bootstrap-1:" + "A" * 44]
 )
-def test_a_secret_that_could_be_guessed_is_refused(tmp_path: Path, content: str) -> None:
+def test_guessable_bootstrap_secret_is_refused(tmp_path: Path, content: str) -> None:
     path = private(tmp_path / "secret", content)
     with pytest.raises(ConfigError, match="holds no bootstrap secret") as caught:
         read_bootstrap_secret(path)
@@ -170,7 +170,7 @@ def test_a_secret_that_could_be_guessed_is_refused(tmp_path: Path, content: str)
     assert "password" not in str(caught.value)
 
 
-def test_a_secret_that_others_can_read_is_refused(tmp_path: Path) -> None:
+def test_bootstrap_secret_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
     path = private(tmp_path / "secret", make_bootstrap_secret())
     path.chmod(0o640)
     with pytest.raises(ConfigError, match="chmod 600"):

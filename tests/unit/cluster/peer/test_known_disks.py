@@ -207,7 +207,7 @@ async def test_saving_the_peers_acknowledgements_is_retried_after_enospc(
     assert await peer.hear(start(tmp_path / "disk"), term=3, last=100) == "forgotten"
 
 
-async def test_a_stream_needs_a_boot_record_but_a_request_to_join_does_not(
+async def test_raft_stream_must_identify_the_peers_process_start_but_a_join_request_need_not(
     peer: Peer, tmp_path: Path
 ) -> None:
     assert await peer.hear(Boot(0, b"")) == "later"

@@ -60,7 +60,7 @@ def test_issued_certificate_loads_and_its_repr_hides_the_key(files: Files) -> No
     assert b"PRIVATE" not in repr(authority()).encode()
 
 
-def test_clock_may_be_an_hour_off(files: Files) -> None:
+def test_new_certificate_is_valid_on_a_node_whose_clock_is_an_hour_behind(files: Files) -> None:
     assert files.load(now() - datetime.timedelta(hours=1))
 
 

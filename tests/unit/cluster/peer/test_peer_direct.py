@@ -161,7 +161,9 @@ async def speak(node: Node, data: bytes) -> tuple[str, str]:
         ((MESSAGE_BYTES_MAX + 1).to_bytes(4, "big"), f"a frame of {MESSAGE_BYTES_MAX + 1} bytes"),
     ],
 )
-async def test_garbage_ends_the_stream(lab: Lab, data: bytes, told: str) -> None:
+async def test_garbage_on_the_direct_connection_ends_the_raft_stream_and_delivers_nothing(
+    lab: Lab, data: bytes, told: str
+) -> None:
     node = await lab.node("n1")
     assert await speak(node, data) == ("FAILED_PRECONDITION", told)
     assert not node.inbox.received

@@ -70,7 +70,7 @@ async def assert_reaches(one, two):
     assert two.layout.quarantine_paths(pack.header.digest)[0].read_bytes() == pack.pack
 
 
-async def test_the_first_pack_needs_no_dns(pair, dns):
+async def test_first_pack_transfer_to_a_connected_peer_works_while_dns_hangs(pair, dns):
     await link(*pair)
     dns.is_awake.clear()
     await assert_reaches(*pair)

@@ -46,7 +46,7 @@ def layout(tmp_path: Path) -> GroupLayout:
     offset=st.integers(0, 300),
     size=st.integers(1, 100),
 )
-def test_any_chunking_gives_the_same_files(
+def test_pack_and_index_arrive_intact_however_the_transfer_is_split_into_chunks(
     tmp_path_factory: pytest.TempPathFactory,
     pack: bytes,
     index: bytes,

@@ -393,7 +393,7 @@ async def test_transfer_is_aborted_if_the_disk_fills_meanwhile(lab: Lab) -> None
     await assert_lacks(two, LARGE)
 
 
-async def test_a_pack_without_space_waits_for_evictions(lab: Lab) -> None:
+async def test_incoming_pack_on_a_full_disk_is_stored_after_evictions_free_space(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
     freed: list[int] = []
@@ -452,7 +452,7 @@ async def test_disk_error_is_fatal_for_the_receiver(lab: Lab, edge: str) -> None
     assert_holds(two, SMALL)
 
 
-async def test_adopting_a_pack_fails_unless_its_files_exist(lab: Lab) -> None:
+async def test_registering_a_local_pack_as_held_fails_unless_its_files_exist(lab: Lab) -> None:
     node = await lab.node("n1")
     with pytest.raises(NotFound):
         await node.receiver.adopt(SMALL.header)
@@ -539,7 +539,7 @@ async def start_slow_fetch(node, source):
     return fetch
 
 
-async def test_slow_fetch_yields_to_a_later_pull(lab):
+async def test_slow_pack_fetch_is_superseded_by_a_later_request_to_pull_from_a_nearer_peer(lab):
     far, near, node = [await lab.node(name) for name in ("n1", "n2", "n3")]
     LARGE.put(far.layout)
     LARGE.put(near.layout)
@@ -550,7 +550,9 @@ async def test_slow_fetch_yields_to_a_later_pull(lab):
     assert counted(near, "fetch_out") == 1
 
 
-async def test_slow_fetch_yields_to_a_stream_once_its_upload_is_complete(lab, monkeypatch):
+async def test_slow_pack_fetch_is_superseded_by_an_incoming_stream_once_the_client_upload_ends(
+    lab, monkeypatch
+):
     monkeypatch.setattr(receiver, "_GROWN_WAIT_S", 0)
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
@@ -644,7 +646,7 @@ async def test_wrong_bytes_streamed_before_the_digest_was_known_are_refused(lab,
     await assert_lacks(two, LARGE)
 
 
-async def test_slow_fetch_yields_to_a_stream_once_its_digest_is_known(lab):
+async def test_slow_pack_fetch_is_superseded_by_an_incoming_stream_once_its_digest_is_known(lab):
     one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
     LARGE.put(one.layout)
     stream = stream_unnamed(one, two, LARGE.pack[:3_000_000], named)

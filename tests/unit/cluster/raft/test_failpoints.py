@@ -90,13 +90,15 @@ def test_an_empty_environment_enables_nothing() -> None:
 @pytest.mark.parametrize(
     "wrong", ["a.b", "a.b=", "a.b=explode", "a.b=kill@0", "a.b=kill@x", "=kill"]
 )
-def test_a_wrong_specification_ends_the_process(wrong: str) -> None:
+def test_malformed_failpoint_environment_variable_ends_the_process(wrong: str) -> None:
     done = run(wrong)
     assert done.returncode == 1
     assert f"{ENVIRONMENT_VARIABLE} has {wrong!r}" in done.stderr
 
 
 @pytest.mark.parametrize(("action", "first_hit"), [("explode", 1), ("kill", 0)])
-def test_wrong_arguments_are_refused(action: str, first_hit: int) -> None:
+def test_enabling_a_failpoint_with_invalid_arguments_raises_value_error(
+    action: str, first_hit: int
+) -> None:
     with pytest.raises(ValueError, match=r"failpoint 'a\.b'"):
         enable("a.b", action, first_hit=first_hit)  # type: ignore[arg-type]

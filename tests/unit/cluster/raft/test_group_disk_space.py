@@ -37,7 +37,7 @@ def is_refused(verdict: Proposal) -> bool:
     return (verdict.outcome, verdict.reason) == (Outcome.NOT_APPLIED, "disk-full")
 
 
-def test_leader_below_its_reserve_refuses_until_space_is_freed() -> None:
+def test_leader_below_its_disk_reserve_refuses_proposals_until_space_is_freed() -> None:
     cluster, (leader, follower, _), (space, *_) = with_spaces(1)
     space.is_low = True
     last_index = leader.group().log.last_index
@@ -50,7 +50,7 @@ def test_leader_below_its_reserve_refuses_until_space_is_freed() -> None:
     cluster.check_at_rest()
 
 
-def test_a_leader_refuses_while_no_majority_could_store_an_entry() -> None:
+def test_leader_refuses_proposals_while_a_majority_of_the_disks_is_full() -> None:
     cluster, (leader, *_), (_, *others) = with_spaces(2)
     for space in others:
         space.is_full = True

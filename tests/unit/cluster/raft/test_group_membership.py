@@ -123,7 +123,9 @@ def test_leader_cannot_remove_or_demote_itself() -> None:
 
 
 @pytest.mark.parametrize("kind", ["two at once", "new voter", "nothing", "same id twice", "no id"])
-def test_unsafe_changes_are_denied(kind: str) -> None:
+def test_configuration_changes_that_are_malformed_or_add_unsafe_replicas_are_denied(
+    kind: str,
+) -> None:
     cluster, leader = moving(7)
     now = replicas_of(leader)
     change = {

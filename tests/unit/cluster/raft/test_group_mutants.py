@@ -161,14 +161,16 @@ MUTANTS: dict[str, Patch] = {
 }
 
 
-def test_unmutated_engine_passes_the_same_seeds() -> None:
+def test_fault_simulations_pass_when_no_raft_safety_rule_is_removed() -> None:
     for seed in SEEDS:
         for members_change in (False, True):
             run_schedule(seed, membership=members_change)
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_schedules_detect_a_removed_safety_rule(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_simulations_fail_when_a_raft_safety_rule_is_removed(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     MUTANTS[name](monkeypatch)
     for seed in SEEDS:
         for members_change in (False, True):

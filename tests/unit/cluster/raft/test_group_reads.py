@@ -117,7 +117,7 @@ def test_reads_are_retried_after_a_connection_breaks() -> None:
         assert cluster.result(future) > 0
 
 
-def test_answer_to_an_older_round_confirms_no_newer_one() -> None:
+def test_leadership_confirmation_for_an_earlier_read_does_not_count_for_a_later_read() -> None:
     """Of five voters: what one said before a read began must not count for that read."""
     cluster = Cluster(31, voters=5)
     leader = cluster.wait_for_leader()
@@ -171,7 +171,7 @@ def test_read_index_request_confirms_the_leader_only_for_its_own_reads() -> None
     assert not own.done()
 
 
-def test_request_and_pong_of_one_voter_count_as_one_confirmation() -> None:
+def test_read_index_request_and_reply_from_one_voter_confirm_the_leader_only_once() -> None:
     cluster = Cluster(34, voters=5)
     leader = cluster.wait_for_leader()
     asker, other, *_ = (RaftNode(node.replica_id) for node in followers_of(cluster, leader))

@@ -26,6 +26,8 @@ def test_same_seed_gives_the_same_run() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("membership", [False, True])
 @pytest.mark.parametrize("block", range(10))
-def test_acknowledged_commands_survive_many_schedules(block: int, membership: bool) -> None:
+def test_acknowledged_commands_survive_many_random_fault_sequences(
+    block: int, membership: bool
+) -> None:
     for seed in range(1000 + 50 * block, 1050 + 50 * block):
         run_schedule(seed, membership=membership)

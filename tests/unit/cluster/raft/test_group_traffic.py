@@ -74,7 +74,7 @@ def test_leader_read_is_confirmed_by_only_one_of_two_followers() -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_a_read_at_the_leader_soon_asks_the_others_when_one_is_silent(number: int) -> None:
+def test_leader_read_is_quickly_confirmed_by_another_follower_if_one_is_silent(number: int) -> None:
     cluster, leader, followers = at_rest(6)
     silent = followers.pop(number)
     cluster.partition([leader, *followers], [silent], notice_s=60.0)
@@ -116,7 +116,7 @@ def test_idle_group_sends_heartbeats_without_a_full_engine_step(
     assert leader.group().engine.is_leader  # it heard them all the same
 
 
-def test_measuring_the_logs_runs_no_full_engine_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_querying_log_sizes_runs_no_full_raft_engine_step(monkeypatch: pytest.MonkeyPatch) -> None:
     _, leader, _ = at_rest(7)
     turns = count_turns(monkeypatch)
     extents = leader.host.extents()

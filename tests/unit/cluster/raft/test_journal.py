@@ -217,7 +217,9 @@ def test_journal_reopens_intact_after_each_freed_segment(tmp_path: Path) -> None
         assert entries(journal, 0) == expected(0, 1, 6)
 
 
-def test_a_short_log_in_use_does_not_keep_old_segments(tmp_path: Path) -> None:
+def test_group_with_few_scattered_entries_does_not_keep_old_segments_from_being_freed(
+    tmp_path: Path,
+) -> None:
     with Journal.open(tmp_path, segment_bytes_max=8000) as journal:
         for index in range(1, 301):
             if index % 20 == 0:
@@ -328,7 +330,9 @@ def test_indexes_may_be_read_from_another_thread(tmp_path: Path) -> None:
     assert all(durable <= last for durable, last in seen)
 
 
-def test_batch_of_64_costs_less_than_a_millisecond_of_cpu(tmp_path: Path) -> None:
+def test_appending_and_syncing_64_entries_costs_less_than_a_millisecond_of_cpu(
+    tmp_path: Path,
+) -> None:
     data = bytes(200)
     costs_s = []
     with Journal.open(tmp_path) as journal:
@@ -344,7 +348,7 @@ def test_batch_of_64_costs_less_than_a_millisecond_of_cpu(tmp_path: Path) -> Non
 # Locking.
 
 
-def test_a_second_opener_is_refused(tmp_path: Path) -> None:
+def test_opening_a_journal_that_is_already_open_is_refused(tmp_path: Path) -> None:
     with Journal.open(tmp_path):
         with pytest.raises(Unavailable, match=f"in use by process {os.getpid()}"):
             Journal.open(tmp_path)

@@ -53,7 +53,7 @@ def test_every_override_names_a_method_of_pysyncobj() -> None:
         assert hasattr(pysyncobj.syncobj.SyncObj, name), name
 
 
-def test_every_shared_field_is_a_field_of_pysyncobj() -> None:
+def test_every_field_that_the_engine_shares_with_pysyncobj_exists_in_pysyncobj() -> None:
     """With a misspelt name, pysyncobj and the parts would each keep a value of their own."""
     assigned = pysyncobj.syncobj.SyncObj.__init__.__code__.co_names
     assert set(engine._SHARED_FIELDS.values()) <= set(assigned)

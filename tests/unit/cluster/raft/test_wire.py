@@ -127,7 +127,7 @@ def test_every_message_survives_encoding_and_decoding(message: Message) -> None:
     assert decode_message(received) == sent
 
 
-def test_every_kind_of_the_protocol_is_covered() -> None:
+def test_sample_messages_cover_every_message_kind_of_the_peer_protocol() -> None:
     kinds = {
         encode_message(0, {**m, "term": 1, "clock_ms": 1}).WhichOneof("kind") for m in EVERY_MESSAGE
     }
@@ -204,6 +204,6 @@ def test_entries_survive_encoding_and_decoding(kind: int, time_ms: int, payload:
     assert entry.kind == ("noop" if kind == NO_OP else "command")
 
 
-def test_first_entry_has_no_time() -> None:
+def test_initial_log_entry_decodes_as_a_noop_with_timestamp_zero() -> None:
     entry = decode_entry(1, 1, 0, FIRST_ENTRY)
     assert (entry.kind, entry.time_ms, entry.data) == ("noop", 0, b"")

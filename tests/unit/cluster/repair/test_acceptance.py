@@ -303,7 +303,9 @@ def test_a_sound_state_needs_no_fix_and_is_left_alone(sound, copy_of, group):
         assert make_consistent(state, ()) == []
 
 
-def test_state_is_refused_if_replaying_the_journal_on_it_fails(copy_of, monkeypatch):
+def test_accepting_a_damaged_state_is_refused_if_replaying_the_journal_on_it_fails(
+    copy_of, monkeypatch
+):
     layout, path = copy_of(STORAGE)
     change_rows(path, "UPDATE repositories SET counter = 1")
     monkeypatch.setattr(acceptance, "make_consistent", lambda *_: [])
@@ -330,7 +332,7 @@ def test_state_of_the_oldest_format_without_checksums_is_accepted(tmp_path):
     assert (draft.losses, draft.fixes, rows_of(current(layout))) == ([], [], rows)
 
 
-def test_accept_keeps_the_old_state_and_all_files_and_requests_a_base_backup(
+def test_accepting_a_damaged_state_keeps_a_copy_of_all_files_and_requests_a_base_backup(
     sound, copy_of, monkeypatch
 ):
     layout, path = copy_of(STORAGE)
@@ -376,7 +378,9 @@ def configure(monkeypatch, layout):
     monkeypatch.setattr(node_config, "load_config", lambda _: config)
 
 
-def test_the_operator_sees_the_lost_range_before_anything_changes(sound, copy_of, monkeypatch):
+def test_accept_state_shows_the_lost_key_range_and_changes_nothing_without_confirmation(
+    sound, copy_of, monkeypatch
+):
     layout, path = copy_of(STORAGE)
     zero_page(path, pages_of(sound[STORAGE], "ref_changes")[3])
     damaged = path.read_bytes()
@@ -390,7 +394,9 @@ def test_the_operator_sees_the_lost_range_before_anything_changes(sound, copy_of
     assert not (layout.data_dir / acceptance.KEPT_FOLDER).exists()
 
 
-def test_lost_access_data_needs_its_own_confirmation(copy_of, monkeypatch):
+def test_accepting_a_state_with_damaged_user_rows_needs_the_accept_lost_access_option(
+    copy_of, monkeypatch
+):
     layout, path = copy_of(DIRECTORY)
     change_rows(path, "UPDATE users SET disabled = 0")
     configure(monkeypatch, layout)

@@ -47,7 +47,9 @@ def test_a_state_that_has_lost_the_id_of_its_tier_is_refused(state):
 
 
 @pytest.mark.parametrize(("suspect", "level"), [("cluster_level", LEVEL), ("users", LEVEL + 1)])
-def test_an_unknown_level_is_lowered_only_if_its_row_is_suspect(state, suspect, level):
+def test_repair_lowers_an_unknown_feature_level_only_if_its_row_may_be_damaged(
+    state, suspect, level
+):
     state.execute("INSERT INTO cluster_level VALUES (1, ?, 1, 0)", (LEVEL + 1,))
 
     make_consistent(state, [suspect])
@@ -96,7 +98,7 @@ def test_only_records_that_apply_cannot_parse_are_removed(state, kind, name, rec
     ],
     ids=["a future entry", "the end of the current timeline", "a short digest", "no repository"],
 )
-def test_invalid_row_is_removed(state, table, row):
+def test_consistency_repair_removes_an_invalid_row_from_its_state_table(state, table, row):
     before = state.execute(f"SELECT * FROM {table}").fetchall()
     state.execute(f"INSERT INTO {table} VALUES ({row})")
 

@@ -135,7 +135,7 @@ def test_damaged_state_with_rebuilt_checksums_is_still_suspect(node, trust, is_d
     assert [loss.table for loss in draft.losses] == tables
 
 
-def test_damage_located_by_rebuilt_checksums_is_reported_only_for_its_ranges(node):
+def test_salvage_of_an_unconfirmed_state_reports_only_the_table_whose_checksums_fail(node):
     run(node, LOSE_REQUESTS)
     run(node, f"UPDATE local_sums_head SET trust = {Trust.UNCONFIRMED}")
     note_damage(node)
@@ -231,7 +231,9 @@ def test_state_without_checksums_and_applied_index_is_refused(node):
     ("script", "finding"),
     [("DELETE FROM position", "which log entries"), (LOSE_REQUESTS, "no longer has")],
 )
-def test_state_is_refused_if_the_journal_lacks_its_next_entries(node, script, finding):
+def test_salvage_is_refused_if_the_journal_lacks_the_entries_that_follow_the_state(
+    node, script, finding
+):
     node.push("app", 4)
     node.push("app", 5)
     node.write_journal()
@@ -257,7 +259,7 @@ def test_apply_error_is_attributed_to_the_entry_only_if_the_state_is_undamaged(
         drafts_of(node)
 
 
-def test_the_log_that_a_snapshot_has_replaced_is_not_applied(node):
+def test_salvage_does_not_replay_journal_entries_that_a_snapshot_has_superseded(node):
     node.push("uncommitted", 4)
     entries = node.logs[STORAGE].entries
     entries[2:] = [dataclasses.replace(one, term=2) for one in entries[2:]]

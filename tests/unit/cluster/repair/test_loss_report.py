@@ -26,7 +26,7 @@ PATHS = {"a": "team/a", "b": "team/b", "c": "team/c"}
         (Loss("packs", ("d", b"\x01\xff")), "table packs, from 'd' 01ff to its end"),
     ],
 )
-def test_a_loss_names_its_keys_and_repositories(loss, text):
+def test_report_of_lost_rows_names_their_key_range_and_repositories(loss, text):
     assert [*report_lines([loss], [], PATHS, None)] == [f"rows may be wrong or lost in {text}"]
 
 

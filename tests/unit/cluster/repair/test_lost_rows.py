@@ -99,7 +99,7 @@ def test_pack_rows_of_a_permanently_deleted_repository_are_not_recreated(node):
     assert not node.accept()
 
 
-def test_the_journal_still_prunes_a_recreated_pack_and_applies_later_pushes(node):
+def test_journal_replay_after_recreating_pack_rows_applies_a_prune_and_later_pushes(node):
     old = node.push("a", 1)
     horizon_ms = node.logs[STORAGE].now_ms = node.logs[STORAGE].now_ms + 1000
     node.logs[STORAGE].now_ms += 1000
@@ -160,7 +160,7 @@ def fail_to_read_packs(monkeypatch, number):
     monkeypatch.setattr(hashlib, "file_digest", fail)
 
 
-def test_a_pack_on_a_bad_block_gets_no_row(node, monkeypatch):
+def test_packs_table_row_is_not_recreated_for_a_pack_file_that_gives_eio(node, monkeypatch):
     node.push("a", 1)
     node.apply()
     fail_to_read_packs(monkeypatch, errno.EIO)

@@ -29,7 +29,7 @@ def test_permission_error_on_the_damage_record_is_raised(layout):
         record.read_record(layout)
 
 
-def test_a_failed_write_is_not_taken_for_a_full_disk(layout):
+def test_eio_while_saving_the_damage_record_is_raised_and_not_taken_for_a_full_disk(layout):
     failing = mock.patch.object(record, "write_durably", side_effect=OSError(errno.EIO, "bad"))
     with failing, pytest.raises(OSError, match="bad"):
         record.save_record(layout, record.DamageRecord())

@@ -57,7 +57,9 @@ async def test_false_alarm_on_all_voters_ends_with_rebuilt_checksums(voters):
 
 
 @in_virtual_time
-async def test_a_voter_that_is_behind_is_compared_at_the_same_index_and_stays_behind(voters):
+async def test_rehash_compares_a_lagging_voter_at_a_common_index_without_advancing_its_state(
+    voters,
+):
     a, b, _ = voters
     b.apply_up_to(APPLIED + 2)
     await a.mark_damaged()
@@ -153,7 +155,9 @@ async def test_timeout_of_an_earlier_rehash_does_not_resume_apply_during_the_nex
 
 
 @in_virtual_time
-async def test_a_voter_waits_briefly_for_the_entries_and_never_hashes_uncommitted_ones(node):
+async def test_rehash_waits_briefly_for_the_requested_index_and_never_hashes_uncommitted_entries(
+    node,
+):
     request = Recount(step=Recount.STEP_HASH, index=APPLIED + 1)
     node.raft.commit_index = APPLIED
     began = CLOCK.monotonic()

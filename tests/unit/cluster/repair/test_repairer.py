@@ -158,7 +158,9 @@ def repaired(node, days_ago):
 
 
 @in_virtual_time
-async def test_recurring_damage_stops_the_node_once_and_is_then_repaired(node, network, steps):
+async def test_damage_within_a_week_of_a_repair_stops_the_node_and_is_repaired_after_a_restart(
+    node, network, steps
+):
     network.report("b")
     network.report("c")
     repaired(node, days_ago=6)
@@ -176,7 +178,7 @@ async def test_recurring_damage_stops_the_node_once_and_is_then_repaired(node, n
 
 @pytest.mark.parametrize(("days_ago", "sound"), [(8, "bc"), (1, "b")])
 @in_virtual_time
-async def test_recurring_damage_is_repaired_after_a_week_or_if_the_node_is_needed(
+async def test_new_damage_is_repaired_at_once_if_the_last_repair_is_old_or_the_node_is_needed(
     node, network, steps, days_ago, sound
 ):
     for name in sound:

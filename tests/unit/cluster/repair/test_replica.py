@@ -62,7 +62,7 @@ async def test_damaged_replica_avoids_leadership(node):
 
 
 @in_virtual_time
-async def test_a_replica_that_fails_its_own_check_continues_to_serve(node):
+async def test_replica_that_finds_damage_in_its_own_state_keeps_serving_and_applying(node):
     await node.mark_damaged()
     assert (node.replica.serves, node.apply.halts) == (True, set())
 

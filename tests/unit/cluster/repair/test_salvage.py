@@ -74,7 +74,7 @@ def test_a_wrong_schema_or_format_is_refused_instead_of_losing_whole_tables(smal
 
 
 @pytest.mark.parametrize("script", ["DROP TABLE tier", "INSERT INTO access_unused VALUES (1)"])
-def test_damage_to_a_table_of_a_later_format_gives_no_loss_and_no_rows(small, script):
+def test_salvage_ignores_damage_in_a_table_that_the_states_format_does_not_use_yet(small, script):
     assert salvaged(changed(small, script), "SELECT * FROM access_unused") == ([], [])
 
 

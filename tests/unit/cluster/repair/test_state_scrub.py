@@ -190,7 +190,7 @@ async def test_long_scrub_finds_the_damage_and_is_throttled_unless_urgent(
 
 @pytest.mark.parametrize(("interval_s", "is_found"), [(DAY_S, True), (0, False)])
 @in_virtual_time
-async def test_the_rows_are_checked_soon_after_a_start_unless_the_scrub_is_off(
+async def test_damaged_state_rows_are_found_soon_after_a_start_unless_the_scrub_is_disabled(
     node, interval_s, is_found
 ):
     node.spoil_refs()
@@ -203,7 +203,9 @@ async def test_the_rows_are_checked_soon_after_a_start_unless_the_scrub_is_off(
 
 @pytest.mark.parametrize("is_due", [False, True])
 @in_virtual_time
-async def test_the_structure_of_a_data_group_is_checked_once_in_its_interval(node, is_due):
+async def test_scrub_finds_a_damaged_sqlite_index_of_a_storage_group_only_when_its_check_is_due(
+    node, is_due
+):
     def schedule():
         return Schedule(node.layout.data_dir, "state-1", DAY_S, first_s=0 if is_due else DAY_S)
 
@@ -287,7 +289,7 @@ async def test_readers_damage_report_starts_a_scrub_unless_the_damage_is_known(
 
 
 @in_virtual_time
-async def test_missing_current_file_is_fatal(node):
+async def test_scrub_is_fatal_if_the_current_file_that_names_the_state_database_is_missing(node):
     node.layout.state_name.unlink()
     with pytest.raises(FatalError, match="CURRENT is missing"):
         await scrub.StateScrub(node.replica, 0).watch_suspects()

@@ -111,7 +111,7 @@ async def start(layout):
         (7, 6, (7, 7), (2, None)),  # its own entries from 6 on were never committed
     ],
 )
-async def test_the_journal_stays_if_it_has_the_snapshots_entry(
+async def test_installing_a_repair_snapshot_keeps_the_journal_if_it_has_the_snapshots_last_entry(
     tmp_path, index, second_term_at, extent, vote
 ):
     layout = damaged(tmp_path, index, second_term_at)
@@ -154,14 +154,14 @@ def test_damage_record_is_cleared_if_the_state_was_replaced_outside_a_repair(tmp
     assert read_record(layout) == DamageRecord()
 
 
-def test_a_repair_does_not_hide_a_lost_journal(tmp_path):
+def test_installing_a_repair_snapshot_is_fatal_if_the_journal_is_missing(tmp_path):
     layout = damaged(tmp_path, 7)
     shutil.rmtree(layout.data_dir / "journal")
     with pytest.raises(FatalError, match="lost the log"):
         finish_repair(layout)
 
 
-def test_a_repair_does_not_hide_a_lost_vote(tmp_path):
+def test_installing_a_repair_snapshot_is_fatal_if_the_vote_file_is_missing(tmp_path):
     layout = damaged(tmp_path, 11)
     votes_of(layout).path.unlink()
     with pytest.raises(FatalError, match="could vote twice"):
@@ -178,7 +178,9 @@ def test_a_repair_does_not_hide_a_lost_vote(tmp_path):
         "snapshot.recover.before_restart",
     ],
 )
-async def test_an_interrupted_switch_is_finished_by_the_next_start(tmp_path, point):
+async def test_interrupted_installation_of_a_repair_snapshot_is_finished_by_the_next_start(
+    tmp_path, point
+):
     layout = damaged(tmp_path, 11)
     with failpoints.enabled(point, "error"), pytest.raises(OSError):
         await start(layout)

@@ -157,14 +157,14 @@ def test_recurring_damage_stops_a_node_only_if_all_others_are_healthy(peers, may
     assert may_stop_node("a", "1", peers) == may_stop
 
 
-def test_an_absent_learner_does_not_keep_a_node_with_recurring_damage_running():
+def test_node_with_recurring_damage_may_stop_itself_although_a_learner_is_absent():
     peers = [peer("b"), peer("c")]
     for one in peers:
         one.status.groups[0].replicas.add(node="learner")
     assert may_stop_node("a", "1", peers)
 
 
-def test_a_repair_waits_until_the_previous_node_is_back():
+def test_peer_that_went_silent_during_its_repair_blocks_other_repairs_until_it_answers():
     peers = Peers("ours", None, list)
     story = [[peer("b", damage="x")], [peer("b", damage="x", repairing=True)], [], [peer("b")], []]
     waits = [peers.is_any_repairing(peers.among(answers)) for answers in story]

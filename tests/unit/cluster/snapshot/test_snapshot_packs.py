@@ -92,7 +92,7 @@ async def test_damaged_or_missing_pack_of_a_batch_is_not_stored(nodes):
     assert node.held.digests(GROUP) == set(DIGESTS[3:])
 
 
-async def test_a_batch_whose_sync_fails_leaves_nothing(nodes, monkeypatch):
+async def test_batch_of_fetched_packs_leaves_no_files_if_fsync_fails(nodes, monkeypatch):
     def fail(_):
         raise OSError(errno.ENOSPC, "no space")
 

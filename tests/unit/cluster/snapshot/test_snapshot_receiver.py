@@ -145,7 +145,9 @@ async def test_packs_that_the_disk_lost_are_noticed_before_the_snapshot_is_insta
     assert fatal == []
 
 
-async def test_a_full_disk_waits_for_evictions_and_then_asks_for_the_snapshot() -> None:
+async def test_receiver_with_a_full_disk_waits_for_evictions_before_requesting_the_snapshot() -> (
+    None
+):
     def check_new(size: int) -> None:
         raise StorageFull("no room")
 

@@ -93,7 +93,7 @@ def take(layout: GroupLayout, manifest: peer_pb2.SnapshotManifest, copy: Path) -
     return staged
 
 
-def test_database_is_resumed_where_it_stopped(tmp_path: Path) -> None:
+def test_interrupted_download_of_a_snapshot_database_resumes_at_its_offset(tmp_path: Path) -> None:
     copy, manifest, _ = source_state(tmp_path)
     layout = receiver(tmp_path)
     StagedSnapshot.begin(layout, manifest).write([copy.read_bytes()[:7000]])

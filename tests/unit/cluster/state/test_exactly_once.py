@@ -100,7 +100,9 @@ def test_request_from_the_far_future_is_answered_as_expired(machine: Machine) ->
 
 
 @pytest.mark.parametrize("ahead_ms", [0, HOUR_MS, FIRST_SEEN_AHEAD_MS_MAX])
-def test_result_is_kept_until_a_retry_would_be_expired(machine: Machine, ahead_ms: int) -> None:
+def test_request_result_is_kept_until_a_retry_would_be_rejected_as_expired(
+    machine: Machine, ahead_ms: int
+) -> None:
     """Also when the clock of the node that saw the request first is ahead of log time."""
     first_seen_ms = machine.log.now_ms + ahead_ms
     body = transaction(update(MAIN, 1))
@@ -150,7 +152,7 @@ def test_batched_entry_deletes_eight_expired_results_per_transaction(machine: Ma
 
 
 @pytest.mark.parametrize("digest", [b"", b"first"], ids=["older release", "with a digest"])
-def test_a_stored_result_names_its_requester_only_if_the_command_has_a_digest(
+def test_request_id_reused_by_another_user_is_rejected_only_if_the_command_had_a_digest(
     machine: Machine, digest
 ) -> None:
     """A replica of an older release must store the same answer as this one."""

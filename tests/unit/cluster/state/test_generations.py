@@ -40,7 +40,9 @@ def test_new_group_gets_generation_one(layout: GroupLayout) -> None:
     assert (layout.state_dir / "CURRENT").read_bytes() == b"state.1.sqlite3\n"
 
 
-def test_crash_while_creating_is_repaired(layout: GroupLayout) -> None:
+def test_crash_while_creating_the_state_database_is_repaired_at_the_next_open(
+    layout: GroupLayout,
+) -> None:
     (layout.state_dir / "creating.sqlite3.tmp").write_bytes(b"half a file")
     with failpoints.enabled("state.create.before_current", "error"), pytest.raises(FatalError):
         StateStore.open(layout)
@@ -118,7 +120,7 @@ def test_foreign_or_newer_file_is_refused(
 # ---- the next generation
 
 
-def test_installed_copy_becomes_the_next_generation(
+def test_installed_state_file_becomes_the_next_generation_and_readers_switch_to_it(
     layout: GroupLayout, store: StateStore, reader: StateReader, tmp_path: Path
 ) -> None:
     fill(store)

@@ -24,7 +24,7 @@ def kinds(directory):
     return [kind for (kind,) in directory.connection.execute("SELECT kind FROM policies")]
 
 
-def test_rule_versions_come_from_summaries_only_below_level_14():
+def test_branch_rule_history_is_parsed_from_summary_text_only_below_feature_level_14():
     with Machine(0) as directory:
         directory.apply(log_pb2.RaiseLevel(level=13))
         set_rule(directory, LAX, 'pushers: "ada" require_signatures: true')
@@ -35,7 +35,7 @@ def test_rule_versions_come_from_summaries_only_below_level_14():
         assert versions(directory) == [STRICT, Rule(), LAX]
 
 
-def test_versions_expire_with_the_history():
+def test_history_truncation_deletes_old_versions_of_a_branch_rule():
     with Machine(0) as directory:
         directory.apply(log_pb2.RaiseLevel(level=14))
         set_rule(directory, LAX, "first")

@@ -75,7 +75,7 @@ def test_forks_share_each_pack_copy_up_to_the_hard_link_limit(replica):
     assert not list(replica.layout.copies.glob("*.tmp"))
 
 
-def test_forks_of_different_old_forks_share_one_copy(replica):
+def test_new_forks_of_different_forks_share_one_pack_copy_at_the_hard_link_limit(replica):
     replica.fork(*FORKS[:4])
     for old in FORKS[:4]:
         replica.fork(f"of{old}", source=old)
@@ -125,7 +125,9 @@ def test_pack_copy_without_disk_space_is_reported_as_lost(replica, monkeypatch):
     assert not list(replica.layout.copies.iterdir())
 
 
-def test_a_copy_is_swept_only_after_its_last_fork_is_removed(replica):
+def test_pack_copy_made_at_the_hard_link_limit_is_swept_only_after_its_last_fork_is_removed(
+    replica,
+):
     replica.fork(*FORKS[:6])
     for name, removed in ((FORKS[4], 0), (FORKS[5], 5)):  # with HEAD and config
         shutil.rmtree(replica.layout.repository(name))

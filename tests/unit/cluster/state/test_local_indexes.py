@@ -20,7 +20,7 @@ def indexes(connection):
     return {name for (name,) in connection.execute(query)}
 
 
-def test_a_full_disk_postpones_the_indexes_to_the_next_start(layout, monkeypatch):
+def test_full_disk_postpones_creating_local_sqlite_indexes_to_the_next_start(layout, monkeypatch):
     def connect_full(path):
         connection = connect_writer(path)
         connection.execute("PRAGMA max_page_count=1")  # SQLite raises it to the current size

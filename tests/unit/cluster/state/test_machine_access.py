@@ -91,7 +91,7 @@ def test_a_grant_for_a_deleted_repository_or_missing_user_is_rejected(directory)
         assert directory.rejection(late) == log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND
 
 
-def test_cost_of_a_lookup_does_not_grow_with_the_number_of_users(directory):
+def test_cost_of_token_group_and_grant_lookups_does_not_grow_with_the_number_of_users(directory):
     connection = directory.connection
 
     def steps():

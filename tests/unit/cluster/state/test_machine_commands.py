@@ -121,7 +121,9 @@ def test_path_can_be_released_only_with_the_id_of_its_repository(directory: Mach
 
 
 @pytest.mark.parametrize("body", [reserve(""), reserve("a", ""), reserve("a", group=0)])
-def test_incomplete_reservation_is_refused(directory: Machine, body: log_pb2.ReservePath) -> None:
+def test_path_reservation_with_a_missing_field_is_rejected_as_invalid(
+    directory: Machine, body: log_pb2.ReservePath
+) -> None:
     assert directory.rejection(body) == log_pb2.REJECTION_REASON_INVALID
 
 

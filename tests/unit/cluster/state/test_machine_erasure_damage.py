@@ -114,7 +114,9 @@ def old_state():
     ],
     ids=lambda one: one if isinstance(one, str) else type(one).__name__,
 )
-def test_a_deletion_stops_at_a_damaged_row(old_state, body, damage):
+def test_command_that_deletes_state_rows_stops_apply_if_one_of_them_is_damaged(
+    old_state, body, damage
+):
     content, next_entry = old_state
     assert_stops_at(damage, content, next_entry(body))
 
@@ -134,7 +136,7 @@ def test_emptying_a_tombstone_checks_only_the_rows_that_it_deletes(monkeypatch):
     assert apply(content, entry, damage.format(9)).cut.rows == 2
 
 
-def test_second_purge_detects_that_the_row_of_the_first_was_lost():
+def test_repeated_purge_stops_apply_if_the_row_recording_the_first_purge_was_lost():
     with Machine() as machine:
         machine.push(update("refs/heads/main", 1), repository_id="gone")
         machine.apply(log_pb2.DeleteRepository(repository_id="gone"))

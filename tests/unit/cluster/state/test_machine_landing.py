@@ -35,7 +35,9 @@ def landed(machine: Machine, tip: int) -> dict[bytes, bytes] | None:
     return landed_among(machine.connection, REPOSITORY, MAIN, oid(tip), map(oid, range(100, 110)))
 
 
-def test_only_a_successful_landing_records_commit_ids_and_they_expire(machine: Machine) -> None:
+def test_only_a_successful_server_side_rebase_records_old_and_new_commit_ids_which_expire(
+    machine: Machine,
+) -> None:
     land(machine, 2, 1)
     land(machine, 3, 1)
     assert (landed(machine, 2), landed(machine, 1)) == ({oid(102): oid(2)}, None)
@@ -44,7 +46,9 @@ def test_only_a_successful_landing_records_commit_ids_and_they_expire(machine: M
     assert landed(machine, 4) == {oid(104): oid(4)}
 
 
-def test_nodes_with_a_stale_landing_stay_queued_in_order_until_they_land(machine: Machine) -> None:
+def test_nodes_that_lost_a_race_to_land_on_a_branch_queue_in_order_until_they_succeed(
+    machine: Machine,
+) -> None:
     for node in ("n3", "n2", "n3"):
         land(machine, 2, 9, node)
     assert [turn.node for turn in turns_of(machine.connection, REPOSITORY, MAIN)] == ["n3", "n2"]
@@ -61,14 +65,18 @@ def test_nodes_with_a_stale_landing_stay_queued_in_order_until_they_land(machine
     ],
     ids=["gives up", "is overtaken", "has no name"],
 )
-def test_landing_queue_holds_only_nodes_that_still_wait(machine: Machine, landing, queue) -> None:
+def test_queue_to_land_pushes_on_a_branch_holds_only_nodes_that_still_wait_for_their_turn(
+    machine: Machine, landing, queue
+) -> None:
     for node in ("n1", "n2"):
         land(machine, 2, 9, node)
     land(machine, 2, 9, **landing)
     assert [turn.node for turn in turns_of(machine.connection, REPOSITORY, MAIN)] == queue
 
 
-def test_landing_rows_are_exported_until_the_repository_is_purged(machine: Machine) -> None:
+def test_rows_of_server_side_rebases_are_in_state_exports_until_the_repository_is_purged(
+    machine: Machine,
+) -> None:
     def rows() -> int:
         return sum(line.startswith(b'["land') for line in export_lines(machine.connection))
 

@@ -14,7 +14,7 @@ def cut(machine: Machine) -> None:
     machine.apply(log_pb2.CutHistory(before_ms=machine.log.now_ms))
 
 
-def test_history_truncation_keeps_a_lock_until_its_repository_is_deleted() -> None:
+def test_history_truncation_keeps_an_lfs_lock_until_its_repository_is_deleted() -> None:
     with Machine() as machine:
         machine.push(update("refs/heads/main", 1))
         entry = machine.log.command(log_pb2.LockLfsPath(repository_id=REPOSITORY, path="a.psd"))

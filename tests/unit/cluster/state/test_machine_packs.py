@@ -46,7 +46,7 @@ def digests(machine: Machine) -> list[bytes]:
     return [digest for (digest,) in rows]
 
 
-def test_replacement_changes_packs_and_the_revision_and_nothing_else() -> None:
+def test_repack_changes_packs_and_the_revision_but_not_refs_or_the_prune_epoch() -> None:
     with Machine() as machine:
         pushed(machine, 3)
         before = machine.repository()
@@ -61,7 +61,7 @@ def test_replacement_changes_packs_and_the_revision_and_nothing_else() -> None:
         assert applied.retire_packs == tuple((REPOSITORY, pack(n).digest) for n in (1, 2))
 
 
-def test_stale_replacement_is_refused_as_a_whole() -> None:
+def test_repack_that_removes_an_already_removed_pack_is_rejected_as_a_whole() -> None:
     with Machine() as machine:
         pushed(machine, 3)
         machine.apply(replacement([1, 2], [9]))
@@ -113,7 +113,7 @@ def test_merged_pack_keeps_the_arrival_time_of_its_newest_push() -> None:
         pruning([1], [9], computed_from=2, before_ms=1 << 60),  # the future
     ],
 )
-def test_commands_that_contradict_themselves_are_refused(
+def test_self_contradictory_repack_command_is_rejected_as_invalid(
     body: log_pb2.ReplacePacks | log_pb2.Prune,
 ) -> None:
     with Machine() as machine:
@@ -143,7 +143,7 @@ def test_prune_is_refused_after_any_transaction_since_its_revision() -> None:
         assert machine.rejection(pruning([1], [9], computed_from=2, before_ms=now)) == CHANGED
 
 
-def test_replacement_computed_before_a_prune_is_refused() -> None:
+def test_repack_computed_before_a_prune_is_rejected() -> None:
     with Machine() as machine:
         pushed(machine, 3)
         machine.log.now_ms += 10
@@ -152,7 +152,7 @@ def test_replacement_computed_before_a_prune_is_refused() -> None:
         assert machine.rejection(replacement([2, 3], [10], prune_epoch=1)) == 0
 
 
-def test_replacement_distinguishes_missing_deleted_and_other_format_repositories() -> None:
+def test_repack_of_a_missing_deleted_or_other_format_repository_gets_its_own_rejection() -> None:
     with Machine() as machine:
         body = replacement([1], [9])
         assert machine.rejection(body) == log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND
@@ -404,7 +404,7 @@ def test_removed_pack_split_across_two_folders_by_a_power_cut_is_whole_once_reti
     assert packs_anywhere(layout) == {digest}
 
 
-def test_a_start_syncs_nothing_for_earlier_deletions(
+def test_start_does_not_fsync_folders_again_for_earlier_repacks_and_repository_deletions(
     layout: GroupLayout, store: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A state remembers every repository and pack that ever was: ten thousand deletions made each

@@ -66,7 +66,9 @@ def test_former_path_can_be_reserved_only_by_naming_the_repository_that_left_it(
     assert reserve(moved_id="").path.repository_id == "r2"  # it is no longer free
 
 
-def test_temporary_path_and_deletion_at_an_old_level_leave_no_former_path(directory):
+def test_no_former_path_is_kept_for_a_temporary_import_path_or_a_deletion_at_an_old_level(
+    directory,
+):
     directory.apply(log_pb2.ReservePath(path=".importing/x", repository_id="r2", group=1))
     rename(directory, ".importing/x", "imported", "r2")
     rename(directory, "a", "b")

@@ -40,7 +40,7 @@ def rewind(machine, **fields):
     )
 
 
-def test_log_time_goes_back_once_and_only_to_the_time_of_a_majority(machine):
+def test_log_time_is_rewound_once_after_a_clock_jump_and_only_to_the_majoritys_time(machine):
     step(machine, YEAR)
     machine.apply(log_pb2.CreateRepository(repository_id="new", object_format=1, end={"in_ms": 9}))
     step(machine, -YEAR)
@@ -59,7 +59,7 @@ def test_log_time_goes_back_once_and_only_to_the_time_of_a_majority(machine):
 
 
 @pytest.mark.parametrize("jump_ms", [5 * HOUR, YEAR])
-def test_a_retry_is_never_applied_again_after_a_rewind(machine, jump_ms):
+def test_retried_request_is_not_applied_twice_after_log_time_is_rewound(machine, jump_ms):
     seen = {}
     for request, step_ms in enumerate((0, jump_ms, 3 * HOUR)):
         step(machine, step_ms)

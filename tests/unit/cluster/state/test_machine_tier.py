@@ -70,7 +70,7 @@ def test_commands_for_a_second_tier_are_rejected(machine):
     assert tier_of(machine.connection) == before
 
 
-def test_the_backlog_follows_pushes_forks_merges_and_purges(machine):
+def test_tier_upload_backlog_is_kept_correct_through_pushes_forks_repacks_and_purges(machine):
     machine.push(update("refs/heads/next", 2), packs=[pack(2)])
     machine.apply(adding(CONTENT))
     machine.apply(stored(ONE))
@@ -84,7 +84,7 @@ def test_the_backlog_follows_pushes_forks_merges_and_purges(machine):
         assert rows(machine) == (waiting, {ONE})
 
 
-def test_stored_command_of_an_earlier_epoch_is_rejected(machine):
+def test_marking_a_file_as_stored_in_the_tier_is_rejected_if_an_expiry_ran_since_its_check(machine):
     release(machine)
     assert machine.rejection(stored(ONE)) == log_pb2.REJECTION_REASON_REVERIFY
     assert rows(machine) == ({ONE}, set())
@@ -114,7 +114,7 @@ def test_files_of_live_or_restorable_repositories_or_in_retention_are_not_releas
     assert (release(machine, FILE), rows(machine)[1]) == (1, set())
 
 
-def test_a_release_for_another_tier_removes_no_row(machine):
+def test_command_to_release_files_of_another_tier_is_rejected_and_they_stay_stored(machine):
     machine.apply(stored(ONE))
     machine.apply(replacement([1], [2]))
     machine.log.now_ms += 2 * DAY_MS

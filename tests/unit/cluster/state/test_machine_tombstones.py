@@ -54,7 +54,9 @@ def empty(machine, days_later=0, kept_ms=DAY_MS):
     return cut
 
 
-def test_emptying_deletes_in_bounded_steps_and_keeps_history_audit_and_forks(machine, monkeypatch):
+def test_rows_of_a_deleted_repository_are_removed_in_steps_keeping_history_audit_and_forks(
+    machine, monkeypatch
+):
     monkeypatch.setattr(tombstones, "_ROWS_MAX", 4)
     before = set(machine.export().splitlines())
     steps = [empty(machine, 4) for _ in range(4)]
@@ -66,7 +68,7 @@ def test_emptying_deletes_in_bounded_steps_and_keeps_history_audit_and_forks(mac
     }
 
 
-def test_tombstone_is_emptied_only_after_both_retentions_and_a_restore_restarts_them(machine):
+def test_deleted_repository_keeps_its_rows_for_both_retentions_and_a_restore_restarts_them(machine):
     assert not empty(machine, 2).rows
     assert not empty(machine, 2, kept_ms=5 * DAY_MS).rows
     assert not empty(machine, kept_ms=2**63 - 1).rows
@@ -91,7 +93,7 @@ def test_import_event_keeps_its_refs_after_the_tombstone_is_emptied(machine):
     assert imported_refs(rename, machine.connection)[0] == refs
 
 
-def test_restore_counts_as_the_start_of_a_retention(machine):
+def test_cluster_restore_counts_as_the_last_change_from_which_deleted_repositories_expire(machine):
     machine.log.now_ms = restored_ms = machine.log.now_ms + DAY_MS
     machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
     assert tombstones.last_change_ms(machine.connection) == restored_ms

@@ -141,7 +141,7 @@ def test_rejected_refs_report_the_actual_value_or_the_conflicting_name(seeded: M
     assert above.conflicting_name == b"refs/heads/dir/x"
 
 
-def test_conflicts_stay_quick_among_100k_refs(machine: Machine) -> None:
+def test_ref_name_conflict_check_stays_cheap_among_100k_refs(machine: Machine) -> None:
     machine.push(update(A, 1))
     machine.connection.executemany(
         "INSERT INTO refs VALUES (?, ?, ?)",
@@ -273,7 +273,7 @@ def test_push_that_sets_no_ref_creates_no_repository(
     assert machine.repository() == {}
 
 
-def test_pack_is_added_once(seeded: Machine) -> None:
+def test_pack_pushed_twice_gets_only_one_row_in_the_packs_table(seeded: Machine) -> None:
     seeded.push(update(A, 5, 1), packs=[pack(1)])
     applied = seeded.apply(transaction(update(A, 6, 5), packs=[pack(1), pack(2)]))
     # Promoting again is harmless, and empties quarantine of a second copy.

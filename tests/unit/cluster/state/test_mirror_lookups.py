@@ -40,5 +40,5 @@ def steps_of_lookups(idle):
         return len(steps)
 
 
-def test_idle_mirrors_add_no_work():
+def test_cost_of_mirror_lookups_does_not_grow_with_the_number_of_idle_mirrors():
     assert steps_of_lookups(idle=100) == steps_of_lookups(idle=30)

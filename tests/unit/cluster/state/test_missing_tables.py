@@ -98,7 +98,7 @@ def test_open_adds_empty_tables_with_checksums_but_no_triggers_or_format_change(
         check_file(node.path(STORAGE))
 
 
-def test_a_reader_writes_nothing_and_later_sees_the_real_tables(node):
+def test_reader_sees_missing_tables_as_empty_without_writing_and_later_sees_their_new_rows(node):
     layout, content = node.layouts[STORAGE], node.path(STORAGE).read_bytes()
     with (
         contextlib.closing(StateReader(layout)) as reader,
@@ -127,7 +127,9 @@ def test_archiver_reads_and_copies_a_state_that_still_lacks_the_new_tables(node,
     assert ("table", "lfs_files") not in schema_of(node)
 
 
-def test_a_scratch_copy_gets_the_tables_and_passes_its_checks(node, tmp_path):
+def test_scratch_copy_of_an_older_state_gets_the_missing_tables_and_passes_its_checks(
+    node, tmp_path
+):
     shutil.copy(node.path(STORAGE), tmp_path / "copy")
     with contextlib.closing(ScratchState(tmp_path / "copy")) as scratch:
         assert lfs_files(scratch.state) == 0

@@ -187,7 +187,7 @@ def test_path_lookup_follows_changes_of_the_directory_and_the_storage_group(
     directory.store.close()
 
 
-def test_path_lookup_gives_up_if_it_cannot_read_the_storage_group(
+def test_path_lookup_returns_none_if_the_storage_groups_state_is_unreadable(
     layout: GroupLayout, writer: Writer, glance: NonblockingReader
 ) -> None:
     directory_layout = GroupLayout(layout.data_dir, 0)

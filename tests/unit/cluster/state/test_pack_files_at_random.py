@@ -25,7 +25,7 @@ def test_no_needed_pack_is_lost_in_hundreds_of_random_histories(first: int) -> N
         run(seed)
 
 
-def test_a_replaced_pack_does_not_come_back_with_its_deleted_repository(
+def test_undelete_after_a_crash_does_not_bring_back_a_pack_that_a_repack_replaced(
     layout: GroupLayout, store: StateStore
 ) -> None:
     """The process ended after the commit of both; the repository was moved away with the pack."""

@@ -28,5 +28,5 @@ def test_import_result_stored_by_a_release_without_lfs_is_decoded():
 
 
 @pytest.mark.parametrize("stored", [b"", b'{"oid": "ab"}', b'{"x": {"path": "a", "filled": true}}'])
-def test_stored_result_of_another_call_decodes_to_none(stored):
+def test_stored_result_that_is_no_push_or_import_result_decodes_to_none(stored):
     assert PathAnswer.decode(stored) is None

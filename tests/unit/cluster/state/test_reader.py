@@ -126,7 +126,9 @@ def test_ref_changes_have_their_actor_and_time(writer: Writer, reader: StateRead
     assert reader.ref_changes(REPOSITORY, after_counter=1) == [second]
 
 
-def test_pages_are_stable_under_writes(writer: Writer, reader: StateReader) -> None:
+def test_paged_ref_listing_skips_and_repeats_no_ref_under_concurrent_writes(
+    writer: Writer, reader: StateReader
+) -> None:
     names = [f"refs/heads/{number:03}" for number in range(50)]
     writer.apply(transaction(*[update(name, 1) for name in names]))
     seen: list[bytes] = []
@@ -424,7 +426,9 @@ def test_prune_changes_list_every_ref_target_since_a_revision(
         assert news.packs == (pack(1).digest, pack(2).digest)
 
 
-def test_changes_since_returns_all_ref_changes_or_none(writer: Writer, reader: StateReader) -> None:
+def test_changes_since_a_revision_are_complete_or_none_is_returned(
+    writer: Writer, reader: StateReader
+) -> None:
     writer.apply(
         transaction(update(MAIN, 1), update("refs/tags/v1", 2), packs=[pack(1)]),
         transaction(update(MAIN, 3, 1), packs=[pack(2)]),

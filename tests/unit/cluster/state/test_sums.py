@@ -238,7 +238,7 @@ def test_older_writer_drops_the_checksums_and_the_next_start_rebuilds_them(tmp_p
         checked_total(store)
 
 
-def test_the_hashes_change_only_with_their_version():
+def test_checksum_of_fixed_rows_matches_the_value_pinned_for_the_checksum_version():
     """Otherwise an upgrade of quorepo, SQLite or msgspec would make every stored sum fail."""
     with Machine() as machine:
         migrate(machine.connection, 8)
@@ -259,7 +259,7 @@ def test_the_hashes_change_only_with_their_version():
         "DELETE FROM paths",
     ],
 )
-def test_a_lookup_notices_a_changed_row(store, change):
+def test_checked_lookup_detects_a_row_changed_without_updating_its_checksum(store, change):
     with editing(store) as connection:
         connection.execute("INSERT INTO paths VALUES ('p', ?, 1, 2)", ("a\0b",))
     with contextlib.closing(connect_writer(store.path)) as other:
@@ -270,7 +270,7 @@ def test_a_lookup_notices_a_changed_row(store, change):
 
 
 @pytest.mark.parametrize("change", ["key2 = CAST(key2 || 'x' AS BLOB)", "key3 = 1", "sum = x''"])
-def test_the_full_check_notices_a_damaged_range(store, change):
+def test_full_check_detects_a_damaged_checksum_of_a_key_range(store, change):
     apply(store, Log().command(tags(range(100))))
     with contextlib.closing(connect_writer(store.path)) as other:
         other.execute(f"UPDATE local_sums SET {change} WHERE name = 'refs' AND key1 != ''")
@@ -279,7 +279,7 @@ def test_the_full_check_notices_a_damaged_range(store, change):
         store.read("checking", check_everything)
 
 
-def test_sync_fails_if_its_counter_row_is_missing(store):
+def test_state_sync_reports_damage_if_the_row_that_counts_syncs_is_missing(store):
     change_rows(store.path, "DELETE FROM local")
     with pytest.raises(DamagedState):
         store.sync()

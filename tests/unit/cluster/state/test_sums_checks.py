@@ -169,7 +169,9 @@ def test_a_check_stops_reading_once_it_has_seen_too_many_rows(state, monkeypatch
         (check_span, ("paths", ("d",), ("b",)), "d"),
     ],
 )
-def test_a_lookup_fails_only_for_damage_to_its_own_ranges(content, check, arguments, checked):
+def test_checked_lookup_fails_only_for_damage_in_the_key_ranges_that_it_reads(
+    content, check, arguments, checked
+):
     found = ""
     for path in "abcde":
         with opened(content) as state:
@@ -213,7 +215,7 @@ def test_history_check_is_skipped_after_the_highest_possible_revision(state, aft
 
 
 @pytest.mark.parametrize("first_lookup", [("c",), (), ("e",)])
-def test_checked_ranges_are_trusted_for_one_second(state, clock, first_lookup):
+def test_verified_key_range_is_not_checksummed_again_for_one_second(state, clock, first_lookup):
     check_rows(state, "paths", *first_lookup)
     path = (*first_lookup, "c")[0]
     spoil(state, path)

@@ -113,7 +113,7 @@ def sample(tmp_path_factory):
     return Sample(tmp_path_factory.mktemp("sample"))
 
 
-def test_the_sample_is_sound_and_has_rows_in_every_table_and_index(sample):
+def test_sample_database_is_undamaged_and_has_pages_for_every_table_and_index(sample):
     sample.reset()
     with contextlib.closing(sqlite3.connect(sample.path)) as connection:
         rows = connection.execute("SELECT name FROM sqlite_schema WHERE rootpage").fetchall()

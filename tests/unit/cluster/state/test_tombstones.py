@@ -53,7 +53,7 @@ def test_tombstone_for_an_unused_id_prevents_its_creation() -> None:
         assert machine.rejection(undelete(1)) == log_pb2.REJECTION_REASON_RETENTION_OVER
 
 
-def test_commands_with_an_outdated_tombstone_cannot_change_an_undeleted_path() -> None:
+def test_path_commands_from_before_an_undelete_cannot_release_rename_or_reserve_its_path() -> None:
     """It was lost: the repository lived on without a path."""
     with Machine(group=0) as directory:
         directory.apply(reserve("a", 0))

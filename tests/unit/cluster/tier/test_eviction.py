@@ -240,7 +240,7 @@ async def test_manual_eviction_respects_a_lease_granted_after_the_command(replic
     assert replica.has("a", digest)
 
 
-async def test_a_damaged_pack_stays_if_the_tier_has_lost_its_copy(replica):
+async def test_damaged_pack_is_not_evicted_if_the_tier_has_lost_its_copy(replica):
     digest = await replica.stored("a")
     replica.copies()[0].unlink()
     replica.layout.pack_paths("a", digest)[1].write_bytes(b"rotten")
@@ -297,7 +297,9 @@ async def test_eviction_order_is_deleted_then_used_once_then_least_recently_used
 
 
 @pytest.mark.parametrize("by", ["loads", "renewals"])
-async def test_a_repository_whose_lease_never_lapses_counts_as_used(replica, monkeypatch, by):
+async def test_continuously_leased_repository_gets_its_last_use_time_updated(
+    replica, monkeypatch, by
+):
     await replica.cold("busy")
     now = time.monotonic()
     monkeypatch.setattr(cached_disk, "time", type("Clock", (), {"monotonic": lambda: now}))

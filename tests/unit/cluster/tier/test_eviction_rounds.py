@@ -134,7 +134,9 @@ async def test_replaced_packs_are_kept_while_another_repository_can_be_evicted(r
 
 
 @in_virtual_time
-async def test_a_round_that_freed_a_file_reports_no_problem_although_the_disk_is_full(replica):
+async def test_eviction_round_that_freed_a_file_does_not_report_out_of_space_on_a_still_full_disk(
+    replica,
+):
     left = await replica.stored_in_order("a")
     replica.push("b", "young")
     replica.disk_bytes = 0

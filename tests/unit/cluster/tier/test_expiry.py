@@ -279,7 +279,7 @@ def test_duplicate_cluster_id_blocks_the_expiry_until_tier_forget(cluster):
     assert len(cluster.expire()) == 2
 
 
-def test_newer_cluster_with_the_same_id_can_be_forgotten_before_it_is_detected(cluster):
+def test_tier_forget_unblocks_expiry_for_a_not_yet_detected_duplicate_of_the_cluster(cluster):
     cluster.delete()
     cluster.store.note_position("own", Position(2, 0))
     with pytest.raises(NotFound):
@@ -448,7 +448,7 @@ def test_folder_placeholder_objects_in_a_bucket_are_ignored(tmp_path, monkeypatc
     assert store.clusters() == {"own"}
 
 
-def test_an_unregistered_cluster_expires_nothing(cluster):
+def test_expiry_is_refused_for_a_cluster_that_is_not_registered_with_the_tier(cluster):
     cluster.delete()
     cluster.expiry = cluster.expiry_of("unregistered")
     with pytest.raises(Rejected, match="has not registered"):
@@ -457,7 +457,9 @@ def test_an_unregistered_cluster_expires_nothing(cluster):
 
 
 @pytest.mark.parametrize(("epoch", "cause"), [(0, "older quorepo"), (1, "another cluster")])
-def test_a_cluster_that_may_be_behind_the_tier_is_refused(cluster, epoch, cause):
+def test_expiry_is_refused_if_the_tier_records_a_later_position_than_the_cluster_has(
+    cluster, epoch, cause
+):
     cluster.store.note_position("own", Position(2, 0))
     refuse_outdated(cluster.store, OwnCluster("own", lambda: Position(2, 0), set))
     with pytest.raises(Rejected, match=cause):

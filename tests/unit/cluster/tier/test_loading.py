@@ -48,7 +48,7 @@ def lost_leases(replica, key):
     return list(replica.loader.renew(request).lost_repository_ids)
 
 
-async def test_forks_and_their_callers_share_one_download_and_one_file(replica):
+async def test_concurrent_loads_of_forks_download_their_shared_pack_once_and_hard_link_it(replica):
     digest = await replica.cold("a")
     for key in "bc":
         replica.apply(log_pb2.ForkRepository(repository_id=key, source_id="a"))
@@ -61,7 +61,9 @@ async def test_forks_and_their_callers_share_one_download_and_one_file(replica):
     assert replica.held.has(GROUP, digest)
 
 
-async def test_a_repository_with_many_files_leaves_threads_to_others(replica, monkeypatch):
+async def test_loading_a_repository_with_many_packs_does_not_block_the_load_of_another(
+    replica, monkeypatch
+):
     for number in range(20):
         replica.push("many", f"pack {number}")
     await replica.cold("many")
@@ -188,7 +190,7 @@ async def test_repository_deleted_during_a_load_stays_deleted_but_gets_its_pack(
     assert replica.has("a", digest)
 
 
-async def test_a_replacement_during_a_load_leaves_the_old_pack_to_its_readers(replica):
+async def test_pack_replaced_by_a_repack_during_its_download_is_kept_as_a_retired_pack(replica):
     old = await replica.cold("a")
     async with during_download(replica, "a"):
         merged = replica.pack("merged")
@@ -258,7 +260,7 @@ async def test_a_failed_load_names_its_cause_and_leaves_nothing(replica, fault, 
     assert replica.has("a", digest)
 
 
-async def test_a_peer_with_a_damaged_copy_does_not_hide_the_cause(replica):
+async def test_failed_load_reports_the_unmounted_tier_rather_than_a_peers_damaged_copy(replica):
     await replica.cold("a")
     replica.fetch = mock.AsyncMock(side_effect=CorruptPack("its digest differs"))
     with replica.unmounted(replica.backup), replica.unmounted(replica.tier):

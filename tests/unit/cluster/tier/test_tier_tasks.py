@@ -172,7 +172,7 @@ def spoil_uploads(monkeypatch, spoil, folder="tier", times=1):
     return left
 
 
-def test_cluster_that_finds_a_newer_position_under_its_own_id_registers_a_duplicate(node, later):
+def test_cluster_registers_a_duplicate_if_the_tier_has_later_progress_under_its_own_id(node, later):
     node.push()
     node.enable().run()
     later(60)
@@ -307,7 +307,9 @@ def test_file_expired_between_upload_and_commit_is_uploaded_again(node):
     assert node.has(node.tier, name)
 
 
-def test_a_leader_that_cannot_commit_does_not_read_its_copies_again_and_again(node, monkeypatch):
+def test_uploaded_file_is_not_read_back_from_the_tier_again_after_a_failed_commit(
+    node, monkeypatch
+):
     name = node.push()
     with monkeypatch.context() as patch:
         patch.setattr(node, "propose", mock.Mock(side_effect=CoreUnavailable("the disk is full")))
@@ -549,7 +551,9 @@ def test_a_new_leader_names_a_lost_file_with_its_repositories_until_it_is_back(n
     assert not node.tasks.report().check.lost_files
 
 
-def test_a_follower_reports_a_loss_after_a_load_and_until_the_purge(tmp_path, node):
+def test_follower_reports_a_file_as_lost_from_its_failed_load_until_the_repository_is_purged(
+    tmp_path, node
+):
     name = node.push()
     node.enable(backup=True).run()
     node.lose(name)

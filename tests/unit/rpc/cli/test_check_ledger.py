@@ -25,7 +25,7 @@ def test_read_missing_a_push_counts_as_stale_only_once_the_push_is_known_to_be_s
         branch.observe({branch.ref: b"2" * 40})
 
 
-def test_an_outage_lasts_only_while_all_listeners_wait():
+def test_outage_is_counted_only_while_requests_to_all_endpoints_are_waiting():
     dead, other = (
         RequestStats(waiting_since_s=0, is_failing=True),
         RequestStats(waiting_since_s=59.9),
@@ -38,7 +38,7 @@ def test_an_outage_lasts_only_while_all_listeners_wait():
     assert (outage.longest_s, outage.is_ongoing()) == (3, False)
 
 
-def test_shared_url_is_not_checked_per_node_and_plain_http_url_is_skipped():
+def test_cluster_check_tests_a_load_balancer_url_once_and_skips_a_plain_http_url():
     urls = {"a": "https://lb.invalid", "b": "https://lb.invalid", "c": "http://c.invalid"}
     nodes = [
         SimpleNamespace(name=name, http_url=url, member="voter", draining=False)

@@ -75,7 +75,7 @@ def test_not_found_hint_depends_on_the_kind_of_missing_resource(
     assert run(*command).stderr.splitlines()[-1] == ending
 
 
-def test_hint_for_an_impossible_plan_depends_on_its_failure_tolerance() -> None:
+def test_impossible_membership_change_suggests_cluster_health_only_if_quorum_is_lost() -> None:
     plan = cluster_pb2.MembershipPlan(impossible=["any words"])
     for tolerates, hint in (0, ""), (-1, "quorepo cluster health"):
         plan.groups.add().before.tolerates = tolerates
@@ -333,7 +333,7 @@ def test_the_history_of_the_cluster_is_a_table(run):
     assert row.split() == ["1970-01-01T00:00:00+00:00", "1", "ada", "n2", "votes", "n1,", "n2"]
 
 
-def test_the_client_promotes_demotes_and_cancels(stub):
+def test_python_client_promotes_and_demotes_nodes_and_cancels_a_membership_change(stub):
     with quorepo.Client(stub.address, token=TOKEN) as client:
         assert client.cluster.promote_node("n2", dry_run=True).change is None
         assert client.cluster.demote_node("n2", force="c1").change.node == "n2"

@@ -109,14 +109,16 @@ def test_evict_exits_as_partly_done_if_a_member_is_unreachable(run, monkeypatch,
         ("DONE", "", 1),
     ],
 )
-def test_cancel_import_fails_if_the_repository_may_exist(run, monkeypatch, state, reason, code):
+def test_cancel_import_exits_nonzero_if_the_import_may_have_created_the_repository(
+    run, monkeypatch, state, reason, code
+):
     message = import_pb2.LongRunningOperation(path="app", state=f"STATE_{state}")
     operation = dataclasses.replace(codecs.long_running_operation(message), error_reason=reason)
     client_of(monkeypatch, "repo.import_export").imports.cancel.return_value = operation
     assert run("repo", "cancel-import", "n1/1").exit_code == code
 
 
-def test_check_fails_for_a_member_that_has_never_run(run, monkeypatch):
+def test_cluster_check_fails_if_a_member_has_never_started(run, monkeypatch):
     """It has no address, so it was only listed as skipped."""
     client_of(monkeypatch, "cluster.check.command").cluster.status.return_value.nodes = [
         cluster_pb2.NodeStatus(name="n1", member="voter", http_url="http://127.0.0.1:1"),

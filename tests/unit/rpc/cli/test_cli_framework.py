@@ -145,7 +145,7 @@ def test_help_subcommand_shows_help_and_runs_nothing(
         (("config", "get"), "quorepo config show"),
     ],
 )
-def test_the_verbs_of_other_tools_are_understood_and_not_listed(
+def test_subcommand_aliases_from_other_tools_work_but_are_hidden_in_the_help(
     run: Run, typed: tuple[str, ...], meant: str
 ) -> None:
     helped = run(*typed, "--help")
@@ -193,7 +193,7 @@ def bare(run: Run, *arguments: str, **environment: str | None) -> int:
     return run(*arguments, **{**unset, **environment}).exit_code
 
 
-def test_the_list_says_that_the_current_context_is_missing(
+def test_context_list_warns_if_the_current_context_does_not_exist(
     run: Run, token_file: Path, tmp_path: Path
 ) -> None:
     add(run, "test", "127.0.0.1:1", token_file=token_file)
@@ -283,7 +283,7 @@ def test_a_node_that_serves_is_asked_before_one_that_does_not(run: Run, stub: St
         assert len(stub.requests) == 1
 
 
-def test_another_machine_gets_no_token_without_tls(run: Run) -> None:
+def test_remote_endpoint_without_tls_is_refused_with_a_hint_to_use_ca_file(run: Run) -> None:
     result = run("status", "--endpoint", "git1.example.net:7421")
     assert result.exit_code == 2
     assert "--ca-file" in result.stderr

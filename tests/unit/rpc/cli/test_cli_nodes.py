@@ -129,7 +129,9 @@ def test_wait_holds_a_rolling_restart_while_another_voter_lags(run, monkeypatch)
     assert run("node", "wait", "n2", "--for", "0").exit_code == 0
 
 
-def test_wait_fails_for_a_node_that_cannot_write_at_the_held_level(run, monkeypatch):
+def test_node_wait_fails_for_an_upgraded_node_while_the_feature_level_is_held_below_its_base(
+    run, monkeypatch
+):
     held = node("n2", version=BASE_RELEASE, level=BASE_LEVEL, level_wait="held")
     status = answer(node("n1", version="1.0", level=BASE_LEVEL), held)
     status.level = BASE_LEVEL - 1

@@ -68,7 +68,7 @@ def test_member_without_a_new_verify_pass_is_reported_as_unreachable(verify, rep
     assert (code, document["unreachable"]) == (3, ["n2"])
 
 
-def test_pass_that_resumed_after_a_restart_does_not_count():
+def test_verify_pass_resumed_after_a_node_restart_leaves_the_node_unverified():
     """Another member keeps the command waiting meanwhile."""
     interrupted = module._Round(cluster_pb2.VerifyResponse(nodes=[{"node": "n2"}]))
     for report in (running(0), idle(0), running(0), idle(1)):
@@ -85,7 +85,7 @@ def test_pass_that_resumed_after_a_restart_does_not_count():
     ],
     ids=["undisturbed", "restarted", "was in a pass already"],
 )
-def test_passes_are_started_until_each_member_has_finished_one(verify, reports, starts):
+def test_verify_starts_new_passes_until_each_member_has_finished_one(verify, reports, starts):
     code, document, started = verify(*reports)
     assert (code, document["unreachable"], started) == (0, [], starts)
 
@@ -101,14 +101,16 @@ def test_verify_exits_on_damage_without_starting_another_pass(verify):
     assert (code, started) == (6, 1)
 
 
-def test_empty_report_is_a_failure(verify):
+def test_verify_exits_3_if_no_member_reports(verify):
     assert verify(None, has_n1=False)[0] == 3
 
 
 @pytest.mark.parametrize(("report", "code"), [(idle(0), 3), (idle(1), 0), (running(0), 3)])
-def test_show_fails_for_a_member_that_has_finished_no_pass(verify, report, code):
+def test_verify_show_fails_for_a_member_that_has_never_finished_a_verification(
+    verify, report, code
+):
     assert verify(report, options=["--show"])[::2] == (code, 0)
 
 
-def test_no_wait_succeeds_once_the_pass_has_started(verify):
+def test_verify_with_no_wait_exits_0_once_the_verification_has_started(verify):
     assert verify(running(0), options=["--no-wait"])[::2] == (0, 1)

@@ -43,7 +43,7 @@ def test_only_a_rejection_says_that_nothing_was_changed(kind):
     assert str(kind(f"half done ({REFUSAL.message})")) == "half done (no x)"
 
 
-def test_a_failure_keeps_its_cause_apart_from_its_conclusion():
+def test_nothing_was_changed_is_in_a_failures_message_but_not_in_its_cause_or_read_message():
     failure = Failure("no x", unchanged=True)
     assert failure.message == "no x; nothing was changed"
     assert failure.cause == "no x"
@@ -68,7 +68,7 @@ def test_failed_archive_read_does_not_say_nothing_was_changed():
     assert caught.value.message == "no x"
 
 
-def test_incomplete_work_does_not_quote_that_nothing_was_changed():
+def test_error_of_a_partly_done_operation_drops_nothing_was_changed_from_its_inner_cause():
     with pytest.raises(Failure) as caught, reporting_incomplete("the expiry"):
         raise Rejected("no x", unchanged=True)
     assert caught.value.message == "the expiry is not complete: no x"

@@ -134,7 +134,9 @@ def test_secrets_are_made_once_and_private(tmp_path: Path) -> None:
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_paths_with_quotes_and_spaces_survive(tmp_path: Path) -> None:
+def test_data_dir_with_quotes_and_spaces_is_written_intact_to_the_toml_config(
+    tmp_path: Path,
+) -> None:
     layout = prepare(tmp_path / 'a "quoted" \\ päth', 1, 9000)
     text = layout.nodes[0].config.read_text()
     assert tomllib.loads(text)["node"]["data_dir"] == str(layout.nodes[0].data_dir)
@@ -306,7 +308,9 @@ def test_demo_prints_how_to_start_added_nodes_that_are_not_running(tmp_path):
     assert str(unused.config) not in said[1]
 
 
-def test_the_guide_can_be_copied_and_pasted(tmp_path: Path) -> None:
+def test_printed_demo_instructions_contain_the_real_urls_token_and_process_ids(
+    tmp_path: Path,
+) -> None:
     layout = prepare(tmp_path / "d", 3, 9000)
     text = guide(layout, [11, 12, 13], "n2", 1.25)
     for port in (9000, 9010, 9020):
@@ -330,14 +334,16 @@ def test_the_guide_can_be_copied_and_pasted(tmp_path: Path) -> None:
         ({"http_proxy": "proxy", "no_proxy": "*"}, []),
     ],
 )
-def test_the_guide_exempts_the_demo_from_a_proxy(tmp_path, variables, advised):
+def test_printed_demo_instructions_advise_no_proxy_if_a_proxy_would_be_used(
+    tmp_path, variables, advised
+):
     layout = prepare(tmp_path / "d", 1, 9000)
     with mock.patch.dict(os.environ, variables, clear=True):
         assert re.findall(r"export no_proxy=(.*)", guide(layout, [11], "n1", 1.0)) == advised
 
 
 @pytest.mark.parametrize("level", [None, "1"])
-def test_under_make_a_busy_port_names_the_variable_for_options(level):
+def test_port_in_use_error_mentions_demo_args_only_when_run_from_make(level):
     port = free_base_port(3)
     options = ["--ephemeral", "--base-port", str(port)]
     with socket.create_server(("127.0.0.1", port)):
@@ -346,7 +352,7 @@ def test_under_make_a_busy_port_names_the_variable_for_options(level):
     assert ("DEMO_ARGS" in result.stderr) == bool(level)
 
 
-def test_demo_explains_a_refusal_on_the_command_line(tmp_path: Path) -> None:
+def test_demo_command_exits_1_if_the_existing_demo_has_another_node_count(tmp_path: Path) -> None:
     prepare(tmp_path / "d", 3, 9000).nodes[0].data_dir.mkdir()
     result = subprocess.run(
         [

@@ -165,7 +165,9 @@ def test_failing_log_entry_is_reported_and_the_peer_check_is_skipped(
     assert (severities(findings, 11) == {"skipped"}) == is_current
 
 
-def test_doctor_advises_keeping_a_refused_disk(run: Run, demo) -> None:
+def test_doctor_advises_keeping_rather_than_wiping_a_disk_that_the_cluster_refused(
+    run: Run, demo
+) -> None:
     record_wrong_disk(_stopped_node(demo), "forgotten", "it is an older copy", "n2")
     _code, findings = examine(run, demo)
     assert "keep this disk" in said(findings, 2)
@@ -314,7 +316,7 @@ def test_peer_on_another_version_is_a_warning(demo: DemoLayout) -> None:
     assert "n2 9.9" in finding.what
 
 
-def test_level_suffix_of_a_peers_version_is_no_version_mismatch() -> None:
+def test_feature_level_suffix_in_a_peers_version_is_not_reported_as_a_version_mismatch() -> None:
     """Every node of a healthy cluster was warned of."""
     row = NodeRow(
         "n2", "n2@1", "a:3", "http://a:1", "a:2", "http://a:4", f"{__version__}+level.{LEVEL}", 0

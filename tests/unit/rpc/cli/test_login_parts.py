@@ -227,7 +227,7 @@ def test_the_credential_helper_imports_nothing_heavy(tmp_path):
     assert not heavy & set(done.stderr.split())
 
 
-def test_git_credential_approve_starts_python_only_to_clear_refusals(tmp_path, monkeypatch):
+def test_git_credential_approve_runs_the_python_helper_only_after_a_reject(tmp_path, monkeypatch):
     folder, python, starts = tmp_path / "it's $a b", tmp_path / "python", tmp_path / "starts"
     folder.mkdir()
     python.write_text(f'#!/bin/sh\necho "$4" >>{starts}\nexec {sys.executable} "$@"\n')
@@ -421,7 +421,7 @@ def test_git_config_of_a_0_9_login_covers_only_its_node_and_can_be_removed(tmp_p
     assert own.read_text() == ""
 
 
-def test_a_backdated_token_is_not_used_past_its_expiry():
+def test_lifetime_of_a_token_with_a_past_iat_is_counted_from_now():
     now_s = int(now().timestamp())
     token = jwt.encode({"iat": now_s - 300, "exp": now_s + 3600}, jwt.Key.from_secret("k" * 32))
     assert 3500 < oidc.lifetime_s({"id_token": token}) < 3600

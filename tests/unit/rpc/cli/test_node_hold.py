@@ -20,7 +20,7 @@ def hold(file: Path) -> subprocess.Popen[str]:
 
 
 @pytest.mark.parametrize("is_released", [True, False])
-def test_hold_exits_0_when_its_file_is_removed_and_130_on_sigterm(
+def test_node_hold_exits_0_when_the_hold_file_is_removed_and_130_on_sigterm(
     tmp_path: Path, is_released: bool
 ) -> None:
     (file := tmp_path / "n1").touch()
@@ -37,7 +37,7 @@ def test_hold_exits_0_when_its_file_is_removed_and_130_on_sigterm(
             held.kill()
 
 
-def test_hold_exits_1_if_its_file_cannot_be_checked(tmp_path: Path) -> None:
+def test_node_hold_exits_1_if_it_cannot_tell_whether_the_hold_file_exists(tmp_path: Path) -> None:
     (file := tmp_path / "n1").symlink_to(file)
     with hold(file) as held:
         assert "cannot tell whether this node is held" in held.communicate(timeout=30)[1]
@@ -64,7 +64,7 @@ def test_pod_protects_its_volume_claim_from_argo_cd_and_keeps_concurrent_edits(a
     assert annotations == {OPTIONS: "Replace=false,Prune=false,Delete=false"}
 
 
-def test_a_pod_starts_although_the_api_server_refuses_it(api, tmp_path):
+def test_node_hold_only_warns_if_kubernetes_refuses_to_protect_the_volume_claim(api, tmp_path):
     api.token = "another"
     done = CliRunner().invoke(hold_module.hold, [str(tmp_path / "n1")])
     assert done.exit_code == 0

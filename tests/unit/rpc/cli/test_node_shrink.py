@@ -82,7 +82,7 @@ def test_unreachable_members_are_removed_first(seven):
     assert "done: remove n5, n4, n3, n6" in shrink(nodes.pop).stdout
 
 
-def test_shrink_warns_which_nodes_stay_if_numbering_starts_at_one(seven, tmp_path):
+def test_shrink_warns_which_nodes_would_stay_if_node_names_are_numbered_from_one(seven, tmp_path):
     nodes, _ = seven
     plan = "node", "shrink", "--to=4", "--prefix=n", "--dry-run"
     assert "warning" not in runner(tmp_path, "127.0.0.1:1")(*plan).stderr

@@ -36,15 +36,17 @@ def request_type():
         ({"named": {"a": {"new": True}}}, (13, "new")),
     ],
 )
-def test_request_level_is_that_of_its_newest_set_field_at_any_depth(request_type, fields, newest):
+def test_request_needs_the_feature_level_of_its_newest_set_field_at_any_depth(
+    request_type, fields, newest
+):
     assert newest_option(request_type(**fields)) == newest
 
 
-def test_node_serves_method_aliases_only_up_to_its_level():
+def test_node_serves_versioned_rpc_method_names_only_up_to_its_feature_level():
     assert paths_up_to("/S/Get", 14) == ["/S/Get", "/S/GetAtLevel13", "/S/GetAtLevel14"]
 
 
-def test_only_the_header_message_of_a_stream_has_fields_with_a_level():
+def test_only_the_header_message_of_a_client_stream_has_fields_with_a_feature_level():
     """Clients choose the name before they have seen the later messages."""
     streams = [one.descriptor for one in all_methods() if one.descriptor.client_streaming]
     later = [one for stream in streams for one in stream.input_type.fields if one.name != "header"]

@@ -89,7 +89,9 @@ def probes(monkeypatch):
     return made
 
 
-def test_unresponsive_node_gets_no_longer_probe_timeout_during_an_election(node, probes):
+def test_probe_timeout_for_a_silent_node_is_not_raised_while_another_node_is_not_ready(
+    node, probes
+):
     node.serves(False)
     try:
         with (

@@ -168,7 +168,7 @@ CODECS = {
 
 
 @pytest.mark.parametrize("name", [*CODECS, *access_types.__all__, *cluster_types.__all__])
-def test_every_field_is_taken_from_the_message(name: str) -> None:
+def test_conversion_from_a_proto_message_fills_every_field_of_the_client_class(name: str) -> None:
     message = filled(messages(name)[0])
     made = CODECS[name](message) if name in CODECS else from_message(CLASSES[name], message)
     assert [field for field, value in dataclasses.asdict(made).items() if not value] == []
@@ -198,7 +198,7 @@ def test_timestamps_convert_as_in_the_protobuf_library(seconds: int, offset_minu
     assert utc_time(time) == time.ToDatetime(UTC)
 
 
-def test_a_commit_is_converted_with_few_calls() -> None:
+def test_converting_a_commit_proto_takes_at_most_12_function_calls() -> None:
     message = filled(commit_pb2.Commit.DESCRIPTOR)
     message.committer.name = b"another"
     content_codecs.commit(message)

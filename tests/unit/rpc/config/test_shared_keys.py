@@ -6,7 +6,7 @@ from quorepo.rpc.config.shared_keys import value_digest
 from quorepo.rpc.edge.config_watch import FsckRules
 
 
-def test_value_digest_ignores_order_duplicates_and_number_format():
+def test_digest_of_a_config_value_ignores_order_duplicates_and_number_format():
     assert value_digest(("a", "b")) == value_digest(("b", "a", "a")) != value_digest(("ab",))
     assert value_digest({"a": 1, "b": 2}) == value_digest({"b": 2, "a": 1})
     written = StorageSection(prune_grace_s=1_209_600)

@@ -189,7 +189,7 @@ async def test_work_that_outlives_its_client_is_logged_with_its_final_outcome() 
     assert (line["outcome"], line["abandoned"]) == ("applied", True)
 
 
-def test_an_ended_record_frees_its_request_and_refs() -> None:
+def test_finished_request_log_record_drops_its_references_to_the_request_and_refs() -> None:
     """A finished import's task keeps its record for as long as the node lists the import."""
 
     class Many(list):

@@ -7,7 +7,7 @@ from quorepo.rpc.edge.request.request_digest import is_other_request, joined
 A, B, C, D = (letter * 16 for letter in (b"a", b"b", b"c", b"d"))
 
 
-def test_three_equal_digests_are_stored_as_one():
+def test_joining_three_equal_request_digests_gives_a_single_digest():
     assert joined(A, A, A) == A
     assert joined(A, B, C) == A + B[:8] + C[:8]
 
@@ -27,5 +27,5 @@ def test_three_equal_digests_are_stored_as_one():
         pytest.param(A, joined(B, C, C), False, id="0.14.0 may have stored it"),
     ],
 )
-def test_request_counts_as_different_only_if_the_digests_prove_it(stored, asked, is_other):
+def test_retry_counts_as_a_different_request_only_if_its_digest_proves_it(stored, asked, is_other):
     assert is_other_request(stored, asked) == is_other

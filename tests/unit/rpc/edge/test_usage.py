@@ -3,7 +3,7 @@
 from quorepo.rpc.edge.request.usage import WINDOW_S, RecentUsage, Usage, busiest
 
 
-def test_busiest_names_are_kept_among_100000_others():
+def test_usage_table_keeps_the_heaviest_consumers_among_100000_light_ones():
     now = 0.0
     usage = RecentUsage(lambda: now)
     steady = {"cpu": Usage(cpu_s=1.0), "bytes": Usage(sent_bytes=10**6), "requests": Usage(2)}

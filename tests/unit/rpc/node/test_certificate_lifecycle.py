@@ -93,7 +93,7 @@ async def test_running_node_renews_its_certificate_early_and_keeps_symlinks(node
     assert "expires soon" not in caplog.text
 
 
-def test_a_start_replaces_a_certificate_from_the_future(node):
+def test_node_startup_reissues_a_certificate_that_is_not_yet_valid(node):
     ca = node.found()
     key = enrolment.own_key(node.files)[0].public_key()
     future = sign_certificate(
@@ -167,7 +167,9 @@ async def test_new_connections_get_new_credentials_and_open_ones_stay(tmp_path):
         await lab.close()
 
 
-async def test_extended_ca_stays_compatible_with_its_old_copies(node, tmp_path):
+async def test_after_extend_ca_the_old_ca_certificate_still_verifies_the_node_certificate(
+    node, tmp_path
+):
     old, files = node.found(days_ago=3600), node.files
     files.ca.write_bytes(authority("other").certificate_pem + old.certificate_pem)
     assert "certificate extend-ca" in node.command("certificate renew").stderr
@@ -198,7 +200,7 @@ def test_expired_or_future_ca_is_refused_until_extend_ca_is_run(node, days_ago):
     load_peer_credentials(node.config)
 
 
-def test_files_that_openssl_made_are_extended_and_renewed(node):
+def test_extend_ca_and_renew_work_on_a_ca_and_node_key_made_by_openssl(node):
     def openssl(words):
         subprocess.run(
             ["openssl", *words.split()], cwd=node.files.ca.parent, check=True, capture_output=True

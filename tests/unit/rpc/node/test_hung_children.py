@@ -158,7 +158,7 @@ def test_a_process_that_is_queued_for_a_file_lock_is_recognized(tmp_path):
     assert waiter.wait(PATIENCE_S) == 0
 
 
-def test_a_process_with_a_busy_child_is_recognized():
+def test_hang_detector_tells_whether_a_process_has_a_child_that_uses_cpu():
     with subprocess.Popen(["yes"], stdout=subprocess.DEVNULL) as child:
         try:
             eventually(lambda: hangs.has_busy_child(os.getpid()))

@@ -46,7 +46,7 @@ def test_a_running_node_is_found_and_stopped(tmp_path: Path) -> None:
     assert not running.send(signal.SIGTERM)
 
 
-def test_a_folder_that_is_made_for_the_file_is_private(tmp_path: Path) -> None:
+def test_folder_created_for_the_pid_file_has_mode_0700(tmp_path: Path) -> None:
     with pid_file(tmp_path / "data" / "node.pid", "quorepo.toml"):
         assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
 

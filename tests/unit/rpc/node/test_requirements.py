@@ -174,7 +174,9 @@ def test_only_layouts_that_prevent_renames_between_data_folders_are_refused(
     assert files_move == (expected != REFUSED)
 
 
-def test_repositories_on_a_second_disk_stop_the_start_and_the_validation(config, capfd, run):
+def test_repositories_folder_on_another_mount_fails_startup_and_config_validation(
+    config, capfd, run
+):
     layout = GroupLayout(config.parent / "data", 1)
     layout.create()
     layout.repositories.rmdir()

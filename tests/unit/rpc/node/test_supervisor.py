@@ -117,7 +117,9 @@ async def test_edge_exits_before_core_is_signalled_to_stop(tmp_path: Path) -> No
     assert core.read_text() == "False"
 
 
-async def test_a_child_gets_its_time_to_finish_before_the_timeout_begins(tmp_path: Path) -> None:
+async def test_stop_timeout_starts_only_after_the_childs_grace_period_for_finishing_work(
+    tmp_path: Path,
+) -> None:
     slow = """
     import pathlib, signal, sys, time
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})

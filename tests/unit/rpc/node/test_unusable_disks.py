@@ -95,7 +95,9 @@ def test_holding_the_feature_level_below_the_base_is_refused(
 
 
 @pytest.mark.parametrize("hold", ["0", "1"])
-def test_level_held_below_the_base_by_other_nodes_is_refused(data_dir, refusal, monkeypatch, hold):
+def test_startup_is_refused_if_other_nodes_hold_the_feature_level_below_the_minimum(
+    data_dir, refusal, monkeypatch, hold
+):
     write_disk(data_dir, BASE_LEVEL - 1, registered=[(n, HELD) for n in ("n1", "n2", "n3")])
     monkeypatch.setenv("QUOREPO_HOLD_LEVEL", hold)
     said = refusal()
@@ -113,7 +115,9 @@ def test_level_held_below_the_base_by_other_nodes_is_refused(data_dir, refusal, 
     ],
     ids=["finished", "own", "removed", "too old"],
 )
-def test_level_hold_that_blocks_no_write_is_accepted(data_dir, level, name, stored, removed):
+def test_startup_disk_check_accepts_a_feature_level_hold_that_blocks_no_write(
+    data_dir, level, name, stored, removed
+):
     write_disk(data_dir, level, registered=[(name, stored)], removed=removed)
     before = contents(data_dir)
     refuse_unusable_disk(data_dir, "n1", holds_level=False)
@@ -147,7 +151,7 @@ def test_an_empty_disk_is_usable_and_stays_empty(tmp_path):
 
 
 @pytest.mark.parametrize("damage", ["PRAGMA user_version=99", "UPDATE cluster_level SET level=99"])
-def test_corruption_that_mimics_a_newer_release_passes_the_precheck(data_dir, damage):
+def test_startup_disk_check_does_not_mistake_corruption_for_a_newer_release(data_dir, damage):
     write_disk(data_dir, LEVEL)
     edit_state(data_dir, damage, is_damage=True)
     before = contents(data_dir)
@@ -175,20 +179,20 @@ def test_a_file_of_a_newer_format_is_refused(data_dir, monkeypatch, module):
     assert refused.value.exit_code == FatalError.EXIT_CONFIG
 
 
-def test_damaged_vote_file_passes_the_precheck(data_dir):
+def test_startup_compatibility_check_ignores_a_damaged_vote_file(data_dir):
     write_member(data_dir)
     (data_dir / "votes" / "group-0.vote").write_bytes(b"damaged")
     refuse_unusable_disk(data_dir, "n1", holds_level=False)
 
 
-def test_out_of_service_state_passes_the_precheck(data_dir):
+def test_startup_compatibility_check_ignores_a_state_database_marked_out_of_service(data_dir):
     write_disk(data_dir, LEVEL + 1)
     Path(out_of_service_file(GroupLayout(data_dir, 0))).touch()
     refuse_unusable_disk(data_dir, "n1", holds_level=False)
 
 
 @pytest.mark.parametrize("content", [b"", b"S"])
-def test_truncated_state_passes_the_precheck(data_dir, content):
+def test_startup_compatibility_check_ignores_a_truncated_state_database(data_dir, content):
     write_disk(data_dir, LEVEL, is_killed=True)
     (path,) = data_dir.glob("groups/0/state.*.sqlite3")
     path.write_bytes(content)

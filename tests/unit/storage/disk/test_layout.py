@@ -149,7 +149,9 @@ def test_promoting_a_missing_pack_fails(layout: GroupLayout) -> None:
         promote_pack(layout, new_repository(layout), DIGEST)
 
 
-def test_a_retired_repository_is_gone_but_its_packs_stay_on_the_disk(layout: GroupLayout) -> None:
+def test_retiring_a_repository_moves_its_folder_aside_and_keeps_its_packs(
+    layout: GroupLayout,
+) -> None:
     repository_id = new_repository(layout)
     stage(layout)
     promote_pack(layout, repository_id, DIGEST)
@@ -202,7 +204,9 @@ def test_a_failed_unsynced_write_leaves_no_temporary_file(tmp_path: Path) -> Non
     assert os.listdir(tmp_path) == ["folder"]
 
 
-def test_eviction_keeps_a_folder_whose_packs_cannot_be_listed(layout, monkeypatch) -> None:
+def test_pack_eviction_raises_and_deletes_nothing_if_the_pack_folder_cannot_be_listed(
+    layout, monkeypatch
+) -> None:
     repository_id = new_repository(layout)
     stage(layout)
     promote_pack(layout, repository_id, DIGEST)
@@ -214,7 +218,9 @@ def test_eviction_keeps_a_folder_whose_packs_cannot_be_listed(layout, monkeypatc
     assert pack.exists()
 
 
-def test_retiring_twice_keeps_the_packs_that_cannot_be_listed(layout, monkeypatch) -> None:
+def test_retiring_a_repository_again_raises_and_keeps_packs_if_they_cannot_be_listed(
+    layout, monkeypatch
+) -> None:
     repository_id = new_repository(layout)
     stage(layout)
     promote_pack(layout, repository_id, DIGEST)

@@ -32,7 +32,7 @@ def test_stat_error_is_raised_unless_on_error_is_given(tmp_path, check):
     assert check(bad, on_error=False) is False
 
 
-def test_matching_finds_what_glob_finds_and_raises_for_a_folder_that_glob_skips(tmp_path):
+def test_path_matching_agrees_with_glob_but_raises_on_an_unreadable_folder(tmp_path):
     for name in ("b/x.git", "a/y.git", "a/.z.git", "a/other"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "file").touch()

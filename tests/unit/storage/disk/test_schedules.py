@@ -50,7 +50,7 @@ def test_an_unfinished_run_resumes_and_becomes_overdue_unless_it_is_disabled(on_
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 9, b'{"since_s": "x"}', b'{"position": "\xff"}'])
-def test_a_damaged_file_makes_the_job_due(on_day, tmp_path, content):
+def test_corrupt_schedule_file_makes_the_job_due(on_day, tmp_path, content):
     on_day(0).finish()
     (tmp_path / "schedules/job.json").write_bytes(content)
     assert overdue_jobs(tmp_path, START_S) == []

@@ -121,7 +121,9 @@ def answer_and_reads(store, tip, folder, wants, **fields):
 
 
 @pytest.mark.parametrize("spec", [None, b"blob:none", b"blob:limit=1k", b"object:type=blob"])
-def test_clone_reads_only_trees_not_covered_by_precomputed_tables(grown, tmp_path, spec):
+def test_clone_reads_few_objects_if_the_packs_have_precomputed_history_tables(
+    grown, tmp_path, spec
+):
     store, line = grown
     kept = spec and parse_filter(spec)
     assert answer_and_reads(store, line[-1], tmp_path, (line[-1],), filter=kept)[1] < 80
@@ -163,7 +165,9 @@ def test_a_sparse_checkout_does_not_read_the_whole_tree(wide):
     assert get.call_count < 20
 
 
-def test_later_tips_are_read_only_if_the_first_do_not_reach_a_file(wide, monkeypatch):
+def test_reachability_check_reads_more_ref_tips_only_if_the_first_miss_a_wanted_blob(
+    wide, monkeypatch
+):
     reader, line, files = wide
     monkeypatch.setattr(reachability, "_FIRST_TIPS_MAX", 1)
     with mock.patch.object(reader, "get", wraps=reader.get) as get:

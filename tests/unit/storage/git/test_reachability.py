@@ -58,7 +58,9 @@ def test_hidden_wants_and_missing_ones_are_refused_alike(
         assert str(caught.value) == f"upload-pack: not our ref {want.hex()}"
 
 
-def test_dropped_branch_is_refused(stored: StoredRepository) -> None:
+def test_fetch_of_an_unreachable_commit_of_a_deleted_branch_is_not_found(
+    stored: StoredRepository,
+) -> None:
     objects = stored.objects()
     reader = CommitReader(objects)
     visible = VisibleObjects(reader, [*stored.view().tips(), *ids(stored, "refs/hidden/secret")])

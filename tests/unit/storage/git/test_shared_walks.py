@@ -60,7 +60,9 @@ def test_second_reachability_check_does_not_reread_the_trees(tmp_path):
 
 @pytest.mark.parametrize("walk_s", [0.0, 60.0])
 @pytest.mark.parametrize("seed", range(10))
-def test_reader_gets_only_objects_reachable_since_its_access_began(tmp_path, seed, walk_s):
+def test_user_can_read_only_objects_that_a_ref_reached_after_the_user_gained_access(
+    tmp_path, seed, walk_s
+):
     chance, history = random.Random(seed), History(tmp_path)
     for _ in range(30):
         parents = chance.sample(

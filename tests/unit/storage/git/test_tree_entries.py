@@ -43,7 +43,7 @@ def in_order(chosen: dict[bytes, tuple[str, bytes]]) -> bytes:
 
 
 @given(st.lists(folders, min_size=2, max_size=5), st.data())
-def test_trees_are_compared_as_the_sets_of_their_entries(versions, data) -> None:
+def test_tree_comparison_matches_the_set_difference_of_the_entries(versions, data) -> None:
     contents = {b"%d" % number: in_order(version) for number, version in enumerate(versions)}
     trees = TreeEntries(Stored(contents))
     entries = {name: set(named_entry_pattern(20).findall(text)) for name, text in contents.items()}
@@ -91,7 +91,7 @@ def test_lookup_by_name_returns_the_right_mode_and_id(chosen, name) -> None:
         assert found == (int(mode, 8), oid)
 
 
-def test_an_entry_is_found_among_others() -> None:
+def test_lookup_by_name_finds_a_middle_and_a_last_tree_entry() -> None:
     folder = in_order({b"a": ("160000", OIDS[0]), b"lib": ("40000", OIDS[1]), b"z": Z})
     assert named_entry(folder, b"lib", 20) == (0o40000, OIDS[1])
     assert named_entry(folder, b"z", 20) == (0o100755, OIDS[0])

@@ -191,7 +191,7 @@ def test_shallow_and_incremental_fetches_do_not_get_the_whole_pack(
     assert len(clone(repository, wants=[main], haves=(had,), thin_pack=False)["oids"]) == 3
 
 
-def test_pack_roots_are_stored_and_a_damaged_roots_file_is_rebuilt(
+def test_root_objects_of_a_pack_are_cached_in_a_file_that_is_rebuilt_if_damaged(
     source: Path, tmp_path: Path
 ) -> None:
     git("tag", "-m", "t", "v1", "main", cwd=source)
@@ -222,7 +222,9 @@ def test_pack_that_refers_to_another_pack_is_not_reusable_whole(
     assert sorted(usable) == [False, True]
 
 
-def test_a_fetch_job_names_the_file_that_it_writes(source: Path, tmp_path: Path) -> None:
+def test_fetch_job_lists_its_output_file_for_cleanup_if_it_is_killed(
+    source: Path, tmp_path: Path
+) -> None:
     """The pool removes this file when it kills the job."""
     repository = StoredRepository(source, tmp_path / "data")
     tips, folder = repository.view().tips(), repository.out_folder

@@ -49,7 +49,7 @@ def test_visited_ancestors_are_not_searched_again() -> None:
         assert ancestors.find(oid, nowhere.__getitem__, lambda: pytest.fail("a step"))
 
 
-def test_concurrent_search_returns_no_answer_instead_of_waiting() -> None:
+def test_ancestor_search_returns_none_instead_of_waiting_for_one_in_progress() -> None:
     ancestors = Ancestors(LINE[-1:], COMMITS.__getitem__)
     answers = []
 
@@ -60,7 +60,7 @@ def test_concurrent_search_returns_no_answer_instead_of_waiting() -> None:
     assert set(answers) == {None}
 
 
-def test_rules_read_a_pack_that_another_push_took_out_of_quarantine(tmp_path):
+def test_force_push_check_reads_a_pack_that_another_push_moved_out_of_quarantine(tmp_path):
     store = PackStore(tmp_path / "data")
     first, _, third = three_commits(store)
     moved = store.digests.pop()

@@ -62,7 +62,9 @@ def test_each_tip_reports_the_lfs_paths_of_its_own_commits(commits):
         (b"[lfs\nurl = https://other/lfs\n", False),
     ],
 )
-def test_pointers_for_another_server_are_marked(commits, config, is_elsewhere):
+def test_lfs_pointers_are_marked_as_external_if_lfsconfig_names_another_server(
+    commits, config, is_elsewhere
+):
     tip = commits.add({".lfsconfig": config, "a.bin": pointer(b"a")})
     own = ["https://here", "http://n2:7420", "ssh://ssh.here:7422", "ssh://[::1]:7422"]
     [found] = commits.run(FindUses([], [tip], [], [Pointer(oid(b"a"), 1)], own))

@@ -88,7 +88,7 @@ def test_blobs_have_the_sizes_of_git_and_each_is_measured_once(stored, monkeypat
     assert {measured.count(oid) for oid in files} == {1}
 
 
-def test_a_pointer_is_found_after_a_link_to_the_same_blob(tmp_path):
+def test_lfs_pointer_is_detected_even_if_an_earlier_symlink_has_the_same_blob(tmp_path):
     oid = object_id(BLOB, SHORTEST_POINTER)
     root = tree(("120000", b"a", oid), ("100644", b"b", oid), ("100644", b"c", oid))
     store, writer = PackStore(tmp_path), PackWriter()

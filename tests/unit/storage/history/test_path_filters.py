@@ -97,7 +97,9 @@ def stored_with_wrong_clocks(folder, chance):
 
 
 @pytest.mark.parametrize("seed", [1, 3])
-def test_nodes_with_and_without_tables_list_the_same_commits(tmp_path, monkeypatch, seed):
+def test_path_filtered_log_is_the_same_with_and_without_changed_path_tables(
+    tmp_path, monkeypatch, seed
+):
     monkeypatch.setattr(pack_changes, "CHANGES_OBJECTS_MIN", 0)
     monkeypatch.setattr(first_parents, "_RANKS_PER_STEP", 7)
     chance = random.Random(seed)

@@ -17,7 +17,9 @@ from quorepo.storage.workers.jobs import JobContext
         ({"ours": b"1", "theirs": b"2"}, []),  # no commit's diff shows that `ours` is reverted
     ],
 )
-def test_commits_are_listed_only_if_they_name_every_changed_file(tmp_path, merged, listed):
+def test_push_event_lists_commits_only_if_their_file_lists_cover_every_changed_file(
+    tmp_path, merged, listed
+):
     small, base = SmallHistory(tmp_path), {"ours": b"1", "theirs": b"1"}
     old, side = small.forked(base, base | {"ours": b"2"}, base | {"theirs": b"2"})
     new = small.commit(merged, side, old)
@@ -63,7 +65,9 @@ def test_a_merged_root_commit_lists_its_files_as_added(tmp_path):
 
 
 @pytest.mark.parametrize("limit", ["_COMMITS_MAX", "_PATH_BYTES_MAX"])
-def test_a_push_over_a_limit_lists_no_commit(tmp_path, monkeypatch, limit):
+def test_push_event_lists_no_commits_if_the_push_exceeds_a_listing_limit(
+    tmp_path, monkeypatch, limit
+):
     small = SmallHistory(tmp_path)
     old = small.commit({"a": b"1"})
     first = small.commit({"a": b"2"}, old)

@@ -261,7 +261,9 @@ def test_blames_match_git(awkward):
 
 @pytest.mark.parametrize("other", ["1\n2\n", "1\n2\n3\n"])
 @pytest.mark.parametrize("folders", ["ab", "ba"])
-def test_blame_tells_apart_two_folders_that_become_equal(tmp_path, folders, other):
+def test_blame_matches_git_for_files_in_two_folders_whose_trees_become_identical(
+    tmp_path, folders, other
+):
     first = put(f"{folders[0]}/f", "1\n3\n") + put(f"{folders[1]}/f", other)
     second = "".join(put(f"{one}/f", "1\n2\n3\n") + put(f"{one}/g", "new") for one in folders)
     repository = stored(tmp_path / "r", [commit(1, [], first), commit(2, [1], second)])
@@ -310,7 +312,7 @@ def test_count_does_not_visit_the_commits_of_a_self_contained_pack(long):
     assert count_commits(History(long.objects, budget=60), LogQuery((long.oids[-1],))) == 3000
 
 
-def test_far_merge_bases_ranges_and_containing_tips_take_few_steps(long):
+def test_merge_base_commit_count_and_contains_queries_take_few_steps_on_a_long_history(long):
     old, tip = long.oids[20], long.oids[-1]
     assert merge_bases(History(long.objects, budget=600), tip, [old]) == [old]
     assert count_commits(History(long.objects, budget=600), LogQuery((tip,), (old,))) == 2979
@@ -431,7 +433,7 @@ def test_a_fork_finds_old_commits_without_reading_the_newer_ones(tmp_path):
     assert walk.size() > len(walk.found)
 
 
-def test_fork_reachability_marks_are_not_reused_for_another_pack(tmp_path, monkeypatch):
+def test_reachability_in_a_fork_stays_correct_after_its_packs_are_merged(tmp_path, monkeypatch):
     monkeypatch.setattr(fork_reach, "_STEPS_PER_MARKING", 1)
     commits = [  # two histories with interleaved dates
         commit(n, [] if n in (1, 21) else [n - 1], put("f", f"{n}"), START + (n - 1) % 20)

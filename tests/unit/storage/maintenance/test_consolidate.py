@@ -83,7 +83,7 @@ def tips_of(source: Path) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_stored_roots_of_a_merged_pack_match_recomputed_ones(
+def test_cached_root_objects_of_a_merged_pack_match_recomputed_ones(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consolidate, "ROOTS_OBJECTS_MIN", 1)
@@ -266,7 +266,9 @@ def test_missing_replacement_pack_raises_not_found(tmp_path: Path) -> None:
         check(store, gone, list(store.digests))
 
 
-def test_replacement_pack_is_found_in_another_repository(tmp_path: Path) -> None:
+def test_check_of_a_merged_pack_finds_its_file_in_another_repositorys_folder(
+    tmp_path: Path,
+) -> None:
     """A fork's packs merge into the same bytes as those of its source."""
     store, _ = pushed_in_steps(tmp_path, 1, 3)
     result = merge(store)
@@ -462,7 +464,9 @@ def test_merge_avoids_per_pack_lookups_and_reads_trees_only_if_self_contained(
 
 
 @pytest.mark.parametrize("library", [zlib, fast_zlib.zlib], ids=["standard", "installed"])
-def test_a_merge_compresses_an_appended_base_fully(tmp_path, monkeypatch, library):
+def test_pack_merge_recompresses_a_delta_base_that_was_appended_to_a_thin_pack(
+    tmp_path, monkeypatch, library
+):
     monkeypatch.setattr(fast_zlib, "zlib", library)
     store = PackStore(tmp_path)
     text = b"".join(b"line %d\n" % number**2 for number in range(3000))

@@ -128,7 +128,7 @@ def test_lfs_file_counts_as_dead_if_its_pointer_is_unreachable(tmp_path):
 
 @pytest.mark.parametrize("created", [-1000, 0, 7, 1000])
 @pytest.mark.parametrize("step", [1, 2, 59, 60, 500])
-def test_full_walks_recur_at_any_scan_frequency(created, step):
+def test_full_reachability_walks_run_periodically_however_often_maintenance_scans(created, step):
     """Each scan knows only when the one before it ran."""
     turns = range(0, 1500, step)
     walks = [turn for turn in turns[1:] if turn not in turns_without_walk(created, turn - step)]

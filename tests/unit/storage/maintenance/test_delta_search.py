@@ -295,7 +295,7 @@ def test_an_edit_of_a_large_file_is_fetched_as_a_delta_after_a_merge(tmp_path):
     assert sent.stat().st_size < 2000
 
 
-def test_a_low_limit_for_pushed_deltas_stops_no_merge(tmp_path):
+def test_pack_merge_still_deltifies_objects_above_the_size_limit_for_pushed_deltas(tmp_path):
     history = History(tmp_path)
     history.edit(2)
     limits = StorageLimits(delta_result_bytes_max=SIZE // 2)
@@ -330,7 +330,9 @@ def test_pack_with_deltas_across_islands_is_rewritten_even_without_size_gain(tmp
     store.fsck(pull)
 
 
-def test_pack_is_tangled_only_with_many_replaceable_deltas_across_islands(tmp_path, monkeypatch):
+def test_pack_needs_a_rewrite_only_if_many_replaceable_deltas_cross_delta_islands(
+    tmp_path, monkeypatch
+):
     store = PackStore(tmp_path, ObjectFormat.SHA256)
     pushed, (_, head, branch, pull) = tangled_pack(100, 5, store.object_format)
     store.add(pushed)

@@ -109,13 +109,15 @@ def merge_with_tables(store, digests):
 
 
 @pytest.mark.parametrize("kept", [0, 1])
-def test_merge_in_a_large_repository_writes_the_same_tables_as_a_rebuild(tmp_path, kept):
+def test_pack_merge_in_a_large_repository_writes_the_same_derived_files_as_a_rebuild(
+    tmp_path, kept
+):
     store, _ = pushed_in_steps(tmp_path, 1, 4)
     assert merge_with_tables(store, store.digests[kept:]) == [".changes4", ".commits", ".roots"]
     checked_kinds(store)
 
 
-def test_a_small_merged_pack_gets_its_table_without_the_graphs_of_other_packs(
+def test_small_merged_pack_gets_a_changed_path_table_without_loading_commit_graphs(
     tmp_path, monkeypatch
 ):
     store, _ = pushed_in_steps(tmp_path, 1, 4)
@@ -124,14 +126,16 @@ def test_a_small_merged_pack_gets_its_table_without_the_graphs_of_other_packs(
     assert merge_with_tables(store, store.digests[1:]) == [".changes4", ".roots"]
 
 
-def test_merge_skips_tables_that_take_too_long_to_build(tmp_path, monkeypatch):
+def test_pack_merge_skips_the_changed_path_table_if_it_takes_too_long_to_build(
+    tmp_path, monkeypatch
+):
     store, _ = pushed_in_steps(tmp_path, 1, 4)
     monkeypatch.setattr(consolidate, "build_pack_changes", lambda *_: all(1 for _ in repeat(1)))
     monkeypatch.setattr(consolidate, "_TABLES_S_FREE", 0.01)
     assert ".changes4" not in merge_with_tables(store, store.digests[1:])
 
 
-def test_merge_skips_its_tables_if_an_unmerged_pack_is_damaged(tmp_path, monkeypatch):
+def test_pack_merge_skips_the_changed_path_table_if_another_pack_is_damaged(tmp_path, monkeypatch):
     monkeypatch.setattr(consolidate, "SMALL_CHANGES_OBJECTS_MIN", 1)
     store, oids = two_pushes(tmp_path)
     with damaged(store, oids[4], oids[1]):
@@ -139,7 +143,7 @@ def test_merge_skips_its_tables_if_an_unmerged_pack_is_damaged(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("kept_bytes", [0, 200])
-def test_truncated_table_is_deleted_so_that_it_can_be_rebuilt(tmp_path, kept_bytes):
+def test_truncated_changed_path_table_is_deleted_so_that_it_can_be_rebuilt(tmp_path, kept_bytes):
     """The node derives a table only where it finds no file."""
     store, _ = pushed_whole(tmp_path)
     [pack] = store.packs.packs

@@ -83,7 +83,7 @@ def copies_of_an_object(choose, packs: list[PackSize]) -> float:
     return copied / sum(pushes)
 
 
-def test_minimal_merges_copy_less_than_geometric_merges() -> None:
+def test_merging_only_to_meet_the_pack_limit_copies_less_than_geometric_merging() -> None:
     def spare(packs):
         return geometric_minimal(packs, packs_max=50)
 
@@ -187,7 +187,7 @@ def test_schedules_of_repositories_are_spread_over_the_interval() -> None:
     assert max(due) < 200
 
 
-def test_a_fork_after_every_push_pins_few_copies_of_the_source() -> None:
+def test_pack_merges_retain_little_duplicate_data_if_every_push_is_followed_by_a_fork() -> None:
     packs, pinned = [PackSize(b"template", 100, 20_000_000, is_shared=True)], 0
     for number in range(10_000):
         packs.append(PackSize(b"p%d" % number, 3, 1000, is_shared=True))

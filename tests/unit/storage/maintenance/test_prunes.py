@@ -161,7 +161,9 @@ def test_prune_keeps_what_a_young_pack_refers_to(tmp_path: Path) -> None:
     assert run_job(question, store.description()) == 2
 
 
-def test_prune_check_without_an_old_pack_walks_its_objects_in_the_new_pack(tmp_path: Path) -> None:
+def test_node_lacking_a_replaced_pack_verifies_a_prune_by_walking_the_new_pack(
+    tmp_path: Path,
+) -> None:
     """This node lacks the pack: a former value of a ref was only there, and needs the others."""
     store = PackStore(tmp_path / "data")
     first, second, third = three_commits(store)
@@ -325,7 +327,7 @@ def test_gitlink_neither_requires_nor_retains_its_commit(tmp_path: Path) -> None
     assert ids(left) == {object_id(TREE, root)}
 
 
-def test_only_small_blobs_are_read_to_find_the_pointers_to_a_file(tmp_path, monkeypatch) -> None:
+def test_search_for_lfs_pointers_reads_only_small_blobs(tmp_path, monkeypatch) -> None:
     store, writer = PackStore(tmp_path), PackWriter()
     small = pointer(b"wanted"), pointer(b"another"), b"no pointer\n" * 20
     for blob in (*small, b"large" * 1000):
@@ -370,7 +372,7 @@ def test_prune_frees_the_retained_id_set_before_merging(tmp_path: Path, monkeypa
     assert run_job(prune_job(store, heads[:2], []), store.description()).pack.object_count == 6
 
 
-def test_prune_changes_nothing_if_a_kept_dead_pack_needs_all_other_dead_objects(
+def test_prune_drops_nothing_if_a_dead_pack_too_big_to_rewrite_needs_the_other_dead_objects(
     tmp_path: Path,
 ) -> None:
     store = PackStore(tmp_path)

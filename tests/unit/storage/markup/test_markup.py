@@ -201,7 +201,7 @@ def test_markup_libraries_are_not_imported_at_startup():
     assert not {"pygments", "cmarkgfm", "nh3"}.intersection(modules)
 
 
-def test_no_tag_in_prose_hides_the_rest():
+def test_unclosed_html_tag_in_markdown_does_not_hide_the_rest_of_the_document():
     tags = ["script", "style", "title", "textarea", "plaintext", "template", "svg", "select"]
     blocks = [f"Add <{tag}> first." for tag in tags] + ["<div><script/x>", "<div><![x]>"]
     shown = rendered("".join(f"{block}\n\n## Later\n\n" for block in blocks))
@@ -226,7 +226,7 @@ def test_front_matter_shows_as_code(start):
 
 
 @pytest.mark.parametrize("text", ["Some words", r'"\U00110000"', r'"\UFFFFFFFF"'])
-def test_prose_between_two_rules_is_no_front_matter(text):
+def test_prose_between_two_horizontal_rules_is_not_treated_as_front_matter(text):
     assert [tag for tag, _ in elements(f"---\n{text}\n\n---\n")] == ["hr", "p", "hr"]
 
 
@@ -244,14 +244,14 @@ def test_every_fragment_finds_its_anchor():
     assert len(anchors) == len(set(anchors))
 
 
-def test_an_alert_has_a_title():
+def test_github_style_note_and_tip_blockquotes_are_rendered_with_a_title():
     shown = rendered("> [!NOTE]\n> one\n\n> [!tip]\n>\n> - two\n\n> [!NOTE] three")
     assert '<blockquote class="alert-note"><p>Note</p><p>one</p>' in shown
     assert '<blockquote class="alert-tip"><p>Tip</p>\n<ul>' in shown
     assert "[!NOTE] three" in shown
 
 
-def test_pictures_keep_their_themes_and_embedded_data():
+def test_images_keep_their_dark_mode_variants_and_data_urls():
     dark, embedded = "(prefers-color-scheme: dark)", "data:image/png;base64,AAAA"
     found = elements(
         f'![](/a.png#gh-dark-mode-only) <picture><source media="{dark}" '

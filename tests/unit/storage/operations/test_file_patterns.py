@@ -79,7 +79,7 @@ def test_unmatched_paths_are_not_protected(given, path):
     assert not patterns(given).protects(path.encode())
 
 
-def test_a_link_is_protected_where_it_could_supply_a_protected_path():
+def test_symlink_is_protected_if_a_protected_path_could_resolve_through_it():
     for given, links, free in (
         ("/* !/docs/", "docs", "docs/a"),
         ("/ci/workflows/", "ci CI ci/workflows", "src ci/other src/ci"),

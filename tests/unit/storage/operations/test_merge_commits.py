@@ -132,7 +132,7 @@ def test_a_cherry_pick_keeps_author_and_message_and_a_revert_has_its_own(history
     assert reverted.tree.decode() == history.objects.tree_of(root).hex()
 
 
-def test_a_commit_without_an_author_can_be_reverted_but_not_copied(history):
+def test_commit_without_an_author_can_be_reverted_but_not_cherry_picked_or_rebased(history):
     root = history.commit(A)
     ours, change = history.commit(A | C, root), history.commit(A | B, root, author=b"")
     for operation in (pick(ours, change), rebase(change, ours)):
@@ -153,7 +153,9 @@ SHIFT = b"\x1b.F\x1bN"  # in ISO-2022-JP-2, the next byte loses its highest bit
         pytest.param(b"ISO-2022-JP-2", b"Ada", SHIFT + b"\x80", id="a NUL"),
     ],
 )
-def test_text_that_a_conversion_would_break_is_copied_as_it_is(history, encoding, name, message):
+def test_cherry_pick_keeps_the_commits_encoding_if_conversion_to_utf8_would_corrupt_it(
+    history, encoding, name, message
+):
     author = ADA.replace(b"Ada", name)
     change = history.commit(B, author=author, header=b"encoding " + encoding, message=message)
     copy = made_by(history, pick(history.commit(A), change))
@@ -198,7 +200,9 @@ def test_a_rebase_keeps_the_change_id_of_jujutsu(history):
 
 
 @pytest.mark.parametrize("operation", [merge, pick, rebase])
-def test_a_file_that_breaks_clones_is_refused_unless_the_target_has_it_already(history, operation):
+def test_merging_in_an_overlong_file_name_is_refused_unless_the_target_already_has_it(
+    history, operation
+):
     def into(target, source):
         sides = (source, target) if operation is rebase else (target, source)
         return history.files(history.combine(operation(*sides))[0])

@@ -54,7 +54,7 @@ def test_a_rebase_compares_and_encodes_a_wide_folder_no_more_than_needed(history
     assert history.files(made) == files | {"wide/new": b"new"}
 
 
-def test_a_check_without_texts_stops_at_the_first_conflict_of_a_file(history, monkeypatch):
+def test_merge_check_without_conflict_texts_stops_at_a_files_first_conflict(history, monkeypatch):
     edits = [dict.fromkeys(("n1", "n9", "n18"), side) for side in ("ours", "theirs")]
     sides = history.forked({"a": text()}, *({"a": text(**edit)} for edit in edits))
     diffs = recorded(monkeypatch, line_merges, "line_changes")

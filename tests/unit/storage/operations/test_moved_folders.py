@@ -52,7 +52,7 @@ def resolve(history, sides, *resolutions):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_new_file_conflicts_where_it_does_for_git(history, case):
+def test_file_added_to_a_folder_that_the_other_side_moved_conflicts_as_in_git(history, case):
     base, moved, path, places = CASES[case]
     sides = history.forked(base, moved, base | {path: NEW})
     for ours, theirs in sides, sides[::-1]:
@@ -83,7 +83,7 @@ def test_resolutions_move_keep_or_drop_the_file(history):
             resolve(history, sides, keep)
 
 
-def test_a_side_cannot_be_chosen_for_a_new_path_that_has_another_file(history):
+def test_if_a_moved_folder_has_the_new_files_name_that_path_is_resolved_only_by_content(history):
     base, moved = {"old/a": A, "new/n": B}, {"new/a": A, "new/n": B}
     sides = history.forked(base, moved, base | {"old/n": NEW})
     drop = b"old/n", "delete"

@@ -77,7 +77,7 @@ def test_new_root_history_with_protected_files_is_refused(commits):
     assert found(commits, [], with_files, without) == [(CI, with_files), None]
 
 
-def test_tags_and_trees_are_checked(commits):
+def test_protected_file_changes_are_found_in_pushed_tags_and_in_refs_to_trees(commits):
     base = commits.add(FIRST)
     change = commits.add(FIRST | {CI: TOP}, base)
     tags = [commits.keep(TAG, tag(oid)) for oid in (base, change)]
@@ -111,7 +111,7 @@ def test_merge_must_keep_the_newer_version_of_a_protected_file(commits):
         (TOP, ("120000", END), None),
     ],
 )
-def test_two_accepted_changes_may_be_combined_only_as_their_clean_merge(
+def test_merge_of_two_approved_edits_of_a_protected_file_must_equal_their_clean_merge(
     commits, ours, theirs, merged
 ):
     attributes = {".gitattributes": b"* merge=union\n"}
@@ -125,7 +125,7 @@ def test_two_accepted_changes_may_be_combined_only_as_their_clean_merge(
         assert found(commits, sides, commits.add({CI: merged} | attributes, *sides)) == [None]
 
 
-def test_three_accepted_changes_may_be_combined_as_their_clean_merge(commits):
+def test_octopus_merge_of_approved_edits_of_a_protected_file_must_equal_their_clean_merge(commits):
     base = commits.add(FIRST)
     middle = TEXT.replace(b"line 4", b"middle")
     sides = [commits.add({CI: text}, base) for text in (TOP, END, middle)]
@@ -181,7 +181,7 @@ def test_random_merges_must_keep_the_newest_reachable_protected_version(commits,
     assert found(commits, [main], *good, *bad) == [None] * len(good) + [(CI, oid) for oid in bad]
 
 
-def test_a_ref_may_gain_an_accepted_change_but_not_lose_one(commits):
+def test_non_default_branch_may_gain_an_approved_protected_file_edit_but_not_lose_one(commits):
     base = commits.add(FIRST)
     main = commits.add(FIRST | {CI: TOP}, base)
     topic = commits.add(FIRST | {"code": b"2"}, base)
@@ -194,7 +194,7 @@ def test_a_ref_may_gain_an_accepted_change_but_not_lose_one(commits):
     assert found(commits, [main], *gains, (main, rebased), is_default=True) == [moved] * 3 + [None]
 
 
-def test_ref_may_drop_a_protected_change_only_to_match_the_allowed_commit(commits):
+def test_ref_may_drop_a_protected_file_edit_only_to_match_the_branch_it_may_follow(commits):
     base = commits.add(FIRST)
     main = commits.add(FIRST | {CI: TOP}, base)
     editors = commits.add(FIRST | {CI: END, "ci/jobs/extra": b""}, base)

@@ -135,7 +135,7 @@ def test_rebase_treats_a_folder_as_moved_once_its_last_file_is_removed(history):
     assert "stays there: 'src/new'" in answer["warnings"][0]
 
 
-def test_a_warning_names_all_files_that_may_have_moved_to_the_same_paths(history):
+def test_ambiguous_renames_to_the_same_candidate_paths_share_one_merge_warning(history):
     def files(top, content):
         return {f"{top}/{part}/f": content for part in "ab"}
 
@@ -144,7 +144,7 @@ def test_a_warning_names_all_files_that_may_have_moved_to_the_same_paths(history
     assert warning.startswith("'old/a/f', 'old/b/f' may have moved to 'new/a/f', 'new/b/f';")
 
 
-def test_no_warning_offers_a_new_path_that_conflicts_itself(history):
+def test_file_renamed_differently_by_both_sides_gets_no_ambiguous_rename_warning(history):
     sides = history.forked({"old": TEXT}, {"a": TEXT}, {"b": TEXT})
     assert history.combine(merge(*sides)).warnings == []
 
@@ -156,13 +156,15 @@ def test_lines_of_a_file_that_is_marked_as_binary_are_not_merged(history, attrib
     assert conflict.no_text == NoText.BINARY
 
 
-def test_a_union_keeps_the_lines_of_both_sides(history):
+def test_merge_union_attribute_keeps_the_conflicting_lines_of_both_sides(history):
     sides = history.forked(*versions(TEXT, EARLY, RIVAL, attributes=b"f merge=union"))
     assert history.files(history.combine(merge(*sides))[0])["f"] == text(n2="a\nrival")
 
 
 @pytest.mark.parametrize(("value", "size"), [(b"=9", 9), (b"=wide", 7), (b"", 7)])
-def test_only_a_number_changes_the_size_of_markers(history, value, size):
+def test_conflict_marker_size_attribute_takes_effect_only_with_a_numeric_value(
+    history, value, size
+):
     attributes = b"f conflict-marker-size" + value
     sides = history.forked(*versions(TEXT, EARLY, RIVAL, attributes=attributes))
     [conflict] = history.check(merge(*sides), ALL_TEXTS).first

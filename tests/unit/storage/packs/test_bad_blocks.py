@@ -83,7 +83,9 @@ def test_write_that_reads_through_a_corrupt_index_fails_as_damaged_pack(store, w
 
 
 @pytest.mark.parametrize("read", ["copy", "hash"], ids=["with the GIL", "without it"])
-def test_a_bad_block_kills_only_its_first_reader(store, read):
+def test_after_one_reader_dies_of_sigbus_on_a_pack_later_readers_get_a_damaged_pack_error(
+    store, read
+):
     path = store.packs.packs[0].path
     sound = path.read_bytes()
     ended = subprocess.run([sys.executable, "-c", READS_A_BAD_BLOCK, path, read], check=False)

@@ -122,7 +122,7 @@ def test_pack_set_releases_a_deleted_pack_of_a_later_pack_list(tmp_path: Path) -
     assert not store.packs.holds_any(removed)
 
 
-def test_a_worker_remembers_a_bounded_number_of_lists(stored) -> None:
+def test_worker_caches_the_pack_lists_of_at_most_16_repositories(stored) -> None:
     store, _ = stored
     known: PackLists = {}
     for _ in range(200):

@@ -242,7 +242,7 @@ def test_cache_releases_deleted_packs(tmp_path: Path) -> None:
     assert not store.cache.drop_deleted_packs()
 
 
-def test_a_moved_pack_is_searched_once_for_each_move(tmp_path: Path) -> None:
+def test_open_pack_looks_for_its_moved_file_only_once_per_move(tmp_path: Path) -> None:
     """The packs of deleted repositories stay open, and idle processes check them on a timer."""
     store, writer = PackStore(tmp_path), PackWriter()
     writer.whole(BLOB, b"content")

@@ -55,7 +55,7 @@ def with_workers(packs, read):
 
 
 @pytest.mark.parametrize("content", OIDS, ids=["whole", "delta", "small delta", "grown"])
-def test_large_object_is_refused_even_without_a_budget(packs, content):
+def test_reading_a_large_object_is_refused_even_if_no_read_budget_is_set(packs, content):
     with pytest.raises(ObjectTooLarge):
         packs.get(OIDS[content])
 
@@ -96,7 +96,7 @@ def test_corrupt_zlib_stream_fails_before_its_last_chunk_is_returned(size, make)
 
 
 @pytest.mark.parametrize("others", [0, 20], ids=["searched", "parsed"])
-def test_a_worker_finds_the_entries_that_parsing_finds(others):
+def test_workers_lookup_of_tree_entries_by_name_matches_a_full_parse(others):
     one, two = b"\1" * 20, b"100644 in-an-id\0abcd"
     entries = ("100644", b"a b", one), ("100664", b"old", two), ("40000", b"z", one)
     names = [b"a b", b"b", b"old", b"in-an-id", b"z", *(b"%d" % n for n in range(others))]

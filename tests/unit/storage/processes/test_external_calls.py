@@ -62,7 +62,9 @@ def test_a_pool_has_a_limit_and_ends_its_threads():
     eventually(lambda: not any(one.is_alive() for one in threads))
 
 
-async def test_a_file_is_read_again_once_it_replaces_one_that_hangs(tmp_path, monkeypatch):
+async def test_hung_read_of_a_file_is_retried_and_succeeds_once_the_file_is_replaced(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(external_calls, "_FIRST_RETRY_S", 0.01)
     path, pipe, repaired = tmp_path / "tokens", tmp_path / "pipe", tmp_path / "repaired"
     os.mkfifo(pipe, 0o600)

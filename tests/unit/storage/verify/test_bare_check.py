@@ -69,7 +69,7 @@ def bare(request, tmp_path):
     return Bare(tmp_path, request.param)
 
 
-def test_whole_packs_are_checked_without_a_walk(bare, monkeypatch):
+def test_intact_packs_pass_the_check_without_reading_objects_one_by_one(bare, monkeypatch):
     monkeypatch.setattr(bare_check.DiskObjectStore, "get_raw", None)
     before_its_base = bare.add(BLOB, b"a1", b"a0", by_id=True)
     bare.add(BLOB, b"a0")

@@ -244,7 +244,7 @@ def test_everything_an_object_refers_to_is_reported_with_its_type() -> None:
     assert seen == set(zip(oids, types, strict=True))
 
 
-def test_only_entries_of_a_trusted_tree_skip_the_check() -> None:
+def test_fsck_skips_only_tree_entries_that_equal_those_of_an_already_checked_tree() -> None:
     seen: list[bytes] = []
     fsck = Fsck(FsckPolicy(), ObjectFormat.SHA1, lambda oid, _: seen.append(oid))
     fsck.trust_tree(OID, tree(("100644", b"a", OID), ("40000", b"b", OID)))
@@ -278,7 +278,7 @@ def test_a_refusal_names_the_file(entry: tuple[str, bytes, bytes], shown: str) -
     assert refused.value.message.endswith(f" (file {shown})")
 
 
-def test_a_policy_relaxes_one_message() -> None:
+def test_relaxing_one_fsck_message_id_leaves_the_other_checks_in_force() -> None:
     padded = tree(("0100644", b"a", OID))
     assert our_message(TREE, padded, FsckPolicy({"ZeroPaddedFileMode": "ignore"})) is None
     both = tree(("0100644", b"..", OID))

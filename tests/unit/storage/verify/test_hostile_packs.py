@@ -169,7 +169,9 @@ def test_pack_over_the_object_limit_is_refused(store: PackStore) -> None:
     limited(store, written(*((BLOB, b"%d" % number) for number in range(1001))), "push_objects_max")
 
 
-def test_a_count_too_high_is_refused_before_anything_is_read(store: PackStore) -> None:
+def test_object_count_over_the_limit_is_refused_from_the_pack_header_alone(
+    store: PackStore,
+) -> None:
     limited(store, PackWriter().finish(count=0xFFFFFFFF), "push_objects_max")
 
 

@@ -56,7 +56,7 @@ def pack_of(source: Path, *revisions: str, options: tuple[str, ...] = ()) -> byt
 
 @settings(max_examples=10, deadline=None)
 @given(seed=st.integers(0, 1 << 30), commits=st.integers(1, 30))
-def test_stored_roots_of_a_pushed_pack_match_recomputed_ones(
+def test_cached_root_objects_of_a_pushed_pack_match_recomputed_ones(
     tmp_path_factory: pytest.TempPathFactory, seed: int, commits: int
 ) -> None:
     folder = tmp_path_factory.mktemp("push")
@@ -196,7 +196,9 @@ def test_ref_deltas_in_any_order_are_resolved(tmp_path: Path, reverse: bool) -> 
         assert store.packs.get(object_id(BLOB, content)) == (BLOB, content)
 
 
-def test_a_base_that_is_stored_and_sent_is_not_appended(tmp_path: Path) -> None:
+def test_delta_base_both_stored_and_in_the_pushed_pack_is_not_appended_again(
+    tmp_path: Path,
+) -> None:
     store = PackStore(tmp_path)
     base, target = b"b" * 300, b"b" * 200
     first = PackWriter()

@@ -104,7 +104,7 @@ def test_steady_load_is_served_again_after_a_burst(queue, callers, size):
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 50))]
 )
-def test_queue_recovers_with_any_mix_of_timeouts_jobs_and_slots(seed):
+def test_steady_load_is_served_again_after_a_burst_for_random_timeouts_and_slot_counts(seed):
     chance = random.Random(seed)
     slots, unit_s = chance.choice([1, 2]), chance.choice([0.02, 1.0, 30.0])
     timeouts = chance.sample([5, 8, 15, 30], chance.randint(1, 3))

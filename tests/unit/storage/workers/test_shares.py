@@ -75,7 +75,7 @@ async def test_cancelled_caller_releases_its_slot() -> None:
         assert not is_extra
 
 
-async def test_admitted_work_is_never_refused_and_uses_no_queue_capacity() -> None:
+async def test_jobs_of_an_already_admitted_request_bypass_the_queue_limit() -> None:
     slots = FairSemaphore(1, 2, "jobs wait", extra=0, patience_s=1000)
     with admitted():
         waiting = await _askers(slots, *["busy"] * 10)
@@ -126,7 +126,7 @@ def test_lone_caller_gets_all_slots_and_later_callers_get_shrinking_shares(count
 
 
 @pytest.mark.parametrize(("count", "expected"), [(64, [48, 8, 4, 2, 1, 1, 0]), (2, [1, 1, 0])])
-def test_subusers_share_their_users_slots_and_none_takes_all(count, expected) -> None:
+def test_end_users_behind_one_account_share_its_slots_and_none_takes_all(count, expected) -> None:
     shares = Shares(count)
     names = [named("platform", str(number)) for number in range(len(expected))]
     assert [sum(shares.take(name) for _ in range(100)) for name in names] == expected
@@ -134,7 +134,7 @@ def test_subusers_share_their_users_slots_and_none_takes_all(count, expected) ->
     assert shares.take("other")
 
 
-async def test_subusers_alternate_within_their_users_turns() -> None:
+async def test_end_users_behind_one_account_alternate_within_that_accounts_turns() -> None:
     slots, served = FairSemaphore(1, 100, "jobs wait", extra=0, patience_s=1000), []
 
     async def ask(letter: str) -> None:
@@ -146,7 +146,9 @@ async def test_subusers_alternate_within_their_users_turns() -> None:
     assert "".join(served) == "axbxcxaa"
 
 
-async def test_busy_subuser_leaves_an_extra_slot_and_queue_space_for_the_others() -> None:
+async def test_busy_end_user_of_a_shared_account_leaves_a_slot_and_queue_space_for_the_others() -> (
+    None
+):
     slots = FairSemaphore(1, 8, "jobs wait", extra=2, patience_s=0)
     busy = await _askers(slots, *[named("platform", "busy")] * 6)
     with pytest.raises(Unavailable, match="5 jobs wait for the same user"):
@@ -159,7 +161,7 @@ async def test_busy_subuser_leaves_an_extra_slot_and_queue_space_for_the_others(
     await asyncio.gather(*(asker.finish() for asker in (*busy, quiet, third, other)))
 
 
-async def test_subuser_at_its_limit_does_not_block_others_from_a_free_slot() -> None:
+async def test_end_user_at_its_slot_limit_does_not_keep_other_callers_from_a_free_slot() -> None:
     slots, name = Slots(4), named("platform", "busy")
     first, *_ = [slots.ask("other") for _ in range(3)]
     assert slots.ask(name).given.done()

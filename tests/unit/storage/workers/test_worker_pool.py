@@ -138,7 +138,7 @@ async def test_worker_ingest_returns_a_small_pack_inline_and_quarantines_a_large
     assert store.quarantined() == {f"{large.digest.hex()}.{kind}" for kind in ("pack", "idx")}
 
 
-async def test_an_empty_pack_has_no_result(store: PackStore) -> None:
+async def test_ingesting_an_empty_pack_returns_none(store: PackStore) -> None:
     async with running() as pool:
         assert await ingest(pool, store, PackWriter().finish()) is None
 
@@ -619,7 +619,7 @@ async def test_small_pushes_do_not_wait_for_a_long_job(store, tmp_path, monkeypa
     assert store.quarantined() == stored
 
 
-async def test_job_that_exceeds_its_trial_run_is_requeued_and_similar_jobs_get_no_trial(
+async def test_job_too_slow_for_the_spare_worker_is_requeued_and_similar_jobs_skip_that_worker(
     store, tmp_path, monkeypatch
 ) -> None:
     async with all_but_the_spare_taken(monkeypatch, tmp_path) as (pool, end_long_job):
@@ -635,7 +635,9 @@ async def test_job_that_exceeds_its_trial_run_is_requeued_and_similar_jobs_get_n
     assert store.quarantined() == set()
 
 
-async def test_push_does_not_wait_for_trial_runs_of_queries(store, tmp_path, monkeypatch) -> None:
+async def test_push_does_not_wait_for_queries_that_are_being_tried_on_the_spare_worker(
+    store, tmp_path, monkeypatch
+) -> None:
     question = IsAncestor(bytes(20), bytes(20))
     async with all_but_the_spare_taken(monkeypatch, tmp_path) as (pool, _):
         with stopped(pool._idle[0].process.pid):  # the first trial's
@@ -647,7 +649,7 @@ async def test_push_does_not_wait_for_trial_runs_of_queries(store, tmp_path, mon
         assert await asked == [True, True]
 
 
-def test_non_restartable_job_gets_no_trial_run(tmp_path: Path) -> None:
+def test_non_restartable_job_is_never_tried_on_the_spare_worker(tmp_path: Path) -> None:
     with (upload := tmp_path / "upload").open("wb") as file:
         file.truncate(9 * MIB)
     assert Ingest(upload, []).for_trial() is None

@@ -142,7 +142,7 @@ async def test_worker_death_is_reported_with_its_cause_and_fails_only_its_job(te
         assert workers_of(template) - {pid}
 
 
-async def test_a_dead_template_fails_only_the_running_job(template, store):
+async def test_death_of_the_fork_server_fails_only_the_running_job(template, store):
     async with running(2) as pool:
         workers = workers_of(template)
         with standing_still(list(workers)):
@@ -156,7 +156,9 @@ async def test_a_dead_template_fails_only_the_running_job(template, store):
         assert all(map(has_ended, workers))
 
 
-async def test_a_job_polls_only_the_worker_that_gets_it(template, store, monkeypatch):
+async def test_dispatching_a_job_checks_the_liveness_of_only_the_chosen_worker(
+    template, store, monkeypatch
+):
     polled = []
     async with running(3) as pool:
         with monkeypatch.context() as patch:
@@ -173,7 +175,7 @@ async def test_a_pool_without_workers_forks_one_for_the_next_job(template, store
         assert len(workers_of(template)) == 1
 
 
-async def test_a_hung_template_delays_the_replacement_of_a_worker_only_briefly(
+async def test_hung_fork_server_delays_the_replacement_of_a_worker_only_briefly(
     template, store, monkeypatch
 ):
     async with running() as pool:

@@ -129,7 +129,7 @@ def test_record_of_the_oldest_retained_base_backup_survives_later_expiries(site)
     assert site.storage.archived.recorded_oldest_bases() == site.storage.archived.bases()
 
 
-def test_only_old_records_and_their_marks_are_deleted(site, root):
+def test_expiry_deletes_only_old_receipts_verification_results_and_temporary_uploads(site, root):
     site.push("app", b"old")
     (receipt,) = site.files("receipts/*")
     old = [str(receipt.relative_to(root)), "verifications/1-passed", "incoming/old"]
@@ -169,7 +169,7 @@ def test_orphaned_marks_of_a_killed_expiry_are_deleted(site):
 
 
 @pytest.mark.usefixtures("expiring")
-def test_a_needed_pack_counts_as_present_if_it_is_unlisted_or_was_marked_as_expired(site):
+def test_expiry_proceeds_if_a_needed_pack_exists_but_is_unlisted_or_marked_as_expired(site):
     with unlisted(site.archive.bucket, "packs/"):
         assert plan(site).to_mark
 
@@ -224,7 +224,7 @@ def test_superseded_timeline_is_kept_while_its_writes_are_within_the_retention(s
     assert starts(first) == [EMPTY]
 
 
-def test_deleted_packs_of_a_timeline_expire_only_once_its_log_has_a_base_backup(site):
+def test_deleted_repositorys_packs_expire_only_once_the_new_timeline_has_a_base_backup(site):
     site.push("app", b"small")
     site.next_timeline()
     push_and_delete(site)

@@ -209,7 +209,9 @@ def test_nothing_is_purged_in_a_store_that_others_use(site, spoil, cause):
 
 
 @pytest.mark.parametrize("has_start", [True, False])
-def test_live_repository_is_not_purged_even_if_only_the_directory_group_lists_it(site, has_start):
+def test_purge_of_an_undeleted_repository_is_refused_even_if_its_base_backups_are_missing(
+    site, has_start
+):
     site.push("app", b"stays")
     if not has_start:  # the bases of the storage group are lost, or the first is under way
         site.archive.create(site.storage.archived.truncation_marker)

@@ -52,7 +52,7 @@ def test_a_slow_write_that_lands_after_its_timeout_harms_nothing(store, site, ar
     assert site.restored("app") == {b"one", b"two", b"three"}
 
 
-def test_a_full_store_gets_no_segment_without_its_pack(store, site, archive):
+def test_log_segment_is_not_uploaded_while_a_full_store_refuses_its_pack(store, site, archive):
     site.push("app", b"one")
     patient, archive.bucket = archive.bucket, Bucket(store.url, timeout_s=4)
     store.refusal = lambda method, name: method == "PUT" and "packs" in name and (507, "Full")

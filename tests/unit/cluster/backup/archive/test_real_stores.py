@@ -114,7 +114,7 @@ def test_virtual_hosted_endpoint_without_the_bucket_name_is_refused(store, monke
         Bucket(store.url)
 
 
-def test_access_denied_is_accepted_for_an_existing_key_but_not_for_all_writes(
+def test_access_denied_on_overwrite_means_the_key_exists_but_on_every_write_is_an_error(
     store, archive, monkeypatch
 ):
     store.denies_taken_names = True
@@ -231,7 +231,7 @@ def test_unknown_host_is_reported():
     ("code", "is_refusal"),
     [("InvalidIdentityToken", True), ("AccessDenied", True), ("IDPCommunicationError", False)],
 )
-def test_refused_role_is_reported(code, is_refusal):
+def test_sts_refusal_to_assume_the_iam_role_is_reported(code, is_refusal):
     """The words are those of the library for an answer of STS."""
     answer = '<ErrorResponse xmlns="https://sts.amazonaws.com/doc/2011-06-15/"><Error>'
     error = OSError(f"Error performing POST REDACTED: {answer}<Code>{code}</Code></Error>")

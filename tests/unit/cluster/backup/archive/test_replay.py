@@ -119,7 +119,9 @@ def test_restore_and_archiving_work_when_the_store_returns_empty_listings(group,
     assert newcomer.last_index == len(group.log.entries)
 
 
-def test_a_merged_pack_is_archived_only_above_parts_max(group, root):
+def test_base_backup_uploads_a_merged_pack_only_if_it_replaces_more_than_parts_max_packs(
+    group, root
+):
     for number in range(4):
         push(group, b"object%d" % number)
         merge(group)
@@ -177,7 +179,7 @@ def test_a_pack_that_the_disk_damaged_is_not_archived(group, root):
     assert not files(root / "packs")
 
 
-def test_a_refused_push_stays_refused(group):
+def test_refused_push_is_not_applied_when_the_archived_log_is_replayed(group):
     pack = group.pack(b"object", inline=True)
     pack.pack = b"others"
     assert group.rejection(transaction(update("refs/heads/main", 1), packs=[pack]))
@@ -198,7 +200,7 @@ def test_a_new_timeline_uploads_no_pack_again(group, archive, root):
     assert files(root / "packs") == before
 
 
-def test_a_segment_of_another_log_breaks_the_chain(group):
+def test_replay_reports_a_log_segment_that_does_not_continue_the_previous_one(group):
     push(group, b"a")
     name = group.write_segment()
     push(group, b"b")
@@ -211,7 +213,7 @@ def test_a_segment_of_another_log_breaks_the_chain(group):
         assert "continues another log" in rebuilt.missing
 
 
-def test_the_log_of_a_newer_program_is_refused(archive, tmp_path):
+def test_replaying_a_log_with_a_newer_feature_level_is_refused(archive, tmp_path):
     with ArchivedGroup(archive, tmp_path / "disk", group=0) as directory:
         directory.apply(log_pb2.RaiseLevel(level=99))
         directory.write_segment()

@@ -55,7 +55,9 @@ def test_nothing_is_written_to_a_bare_mount_point(root, monkeypatch):
     assert bucket.create("name", b"")
 
 
-def test_takeover_is_detected_despite_a_stale_negative_lookup_cache(archive, root, monkeypatch):
+def test_new_cluster_taking_over_the_archive_is_detected_despite_cached_negative_lookups(
+    archive, root, monkeypatch
+):
     claim(archive, Timeline(number=1, cluster_id="old"))
     ask = TakeoverCheck(root.as_uri(), None, 0)
     known = ask(FenceRecord("old"))

@@ -142,7 +142,7 @@ def test_each_kind_of_request_is_retried(store, fault):
         assert failed
 
 
-def test_renewing_a_mark_tolerates_a_retention_error_but_not_access_denied(store):
+def test_rewriting_a_marker_object_tolerates_a_retention_error_but_not_access_denied(store):
     archive = Archive.open(store.url)
     store.refusal = lambda *_: (403, "RetentionPolicyNotMet")
     archive.renew_mark("name", "purged")

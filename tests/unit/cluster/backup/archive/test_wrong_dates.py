@@ -68,7 +68,7 @@ def test_future_dated_verification_does_not_hide_a_failed_one(archive):
     assert last_verification(archive) == (7, False)
 
 
-def test_future_dated_receipt_does_not_extend_the_restorable_time(site):
+def test_future_dated_upload_receipt_does_not_extend_the_latest_restorable_time(site):
     moment = site.push("app", b"last")
     site.pass_days(365)
     site.flush()

@@ -143,7 +143,9 @@ def test_a_mount_that_vanishes_within_a_write_leaves_no_object(node, root, monke
     assert not [path for path in root.rglob("*") if path.is_file()]
 
 
-def test_peers_archive_at_another_url_does_not_block_a_new_folder(node, tmp_path):
+def test_peer_that_archived_to_another_url_does_not_block_backups_to_a_new_empty_folder(
+    node, tmp_path
+):
     node.reported.views.add(backup={"url": "file:///former", "had_archive": True})
     assert Process(node, tmp_path / "new").now() == "done"
 

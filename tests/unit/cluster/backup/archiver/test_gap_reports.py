@@ -161,7 +161,7 @@ def test_a_gap_before_the_first_base_is_reported(leader, change):
     assert leader.gaps() == ["info"]
 
 
-def test_a_gap_that_a_former_leader_writes_during_a_base_is_reported(leader, monkeypatch):
+def test_log_gap_left_by_a_former_leader_during_a_base_backup_is_reported(leader, monkeypatch):
     leader.play("upload base push upload push push")
     former, copy_state = leader.node.lead(), leader.node.copy_state
 
@@ -180,7 +180,9 @@ def test_a_gap_that_a_former_leader_writes_during_a_base_is_reported(leader, mon
     assert leader.gaps() == ["info"]
 
 
-def test_base_backups_record_a_gap_only_while_it_is_reported(leader, archive, monkeypatch):
+def test_base_backups_stop_recording_a_log_gap_once_its_reporting_period_ends(
+    leader, archive, monkeypatch
+):
     leader.play("upload base outage compaction back upload base base")
     monkeypatch.setattr(led_group, "now_ms", lambda: now_ms() + GAP_SHOWN_MS)
     leader.play("push upload base restart")
@@ -191,7 +193,7 @@ def test_base_backups_record_a_gap_only_while_it_is_reported(leader, archive, mo
 
 
 @pytest.mark.parametrize("why", ["purge", "timeline", "older cluster", "new url"])
-def test_an_archive_that_begins_late_has_no_gap(leader, tmp_path, why):
+def test_archive_that_starts_after_the_first_log_entry_reports_no_gap(leader, tmp_path, why):
     machine = leader.node.machine
     if why == "purge":
         assert not machine.rejection(log_pb2.DeleteRepository(repository_id=REPOSITORY))

@@ -97,7 +97,7 @@ def requests(leader, archive, monkeypatch):
     return made
 
 
-def test_a_busy_log_gets_a_segment_each_round_and_a_receipt_each_minute(leader):
+def test_busy_log_is_archived_as_a_segment_each_round_with_a_progress_receipt_each_minute(leader):
     for _ in range(5):
         leader.write()
         leader.step(after_s=15)
@@ -106,7 +106,7 @@ def test_a_busy_log_gets_a_segment_each_round_and_a_receipt_each_minute(leader):
     assert leader.receipts() == [1, 5]
 
 
-def test_an_idle_log_gets_a_receipt_each_hour(leader):
+def test_idle_log_gets_a_progress_receipt_in_the_archive_each_hour(leader):
     leader.step(after_s=HOUR_S - 1)
     assert leader.receipts() == [1]
 
@@ -122,7 +122,7 @@ def test_a_receipt_that_the_store_acknowledges_and_drops_is_an_error(leader, arc
         leader.upload.write_receipt()
 
 
-def test_an_idle_cluster_asks_the_store_once_in_each_interval(leader, requests):
+def test_idle_leader_checks_the_archive_for_a_next_segment_once_per_poll_interval(leader, requests):
     for _ in range(4):
         leader.step(after_s=POLL_INTERVAL_S / 2)
 
@@ -167,7 +167,7 @@ def test_a_new_leader_lists_only_the_last_segments(leader, archive, monkeypatch)
     assert leader.log.segment_name(2) not in listed
 
 
-def test_a_new_leader_continues_after_a_gap_that_is_longer_than_a_segment(leader, monkeypatch):
+def test_new_leader_resumes_archiving_after_a_log_gap_longer_than_a_segment(leader, monkeypatch):
     monkeypatch.setattr(log_upload, "SEGMENT_ENTRIES_MAX", 2)
     for _ in range(5):
         leader.write()

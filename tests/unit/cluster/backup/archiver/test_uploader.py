@@ -65,7 +65,7 @@ class Killed(BaseException):
 
 
 @pytest.mark.parametrize("fault", [Killed(), OSError(errno.ENOSPC, "full")], ids=["kill", "full"])
-def test_an_upload_that_ends_at_any_failpoint_is_completed(node, root, fault):
+def test_backup_interrupted_at_any_failpoint_is_completed_by_the_next_attempt(node, root, fault):
     passed = []
 
     def hit(name):
@@ -202,7 +202,9 @@ def test_an_acknowledged_upload_that_never_arrived_is_noticed(node, kind, monkey
 
 
 @pytest.mark.parametrize("kind", ["segment", "base", "catalog", "timeline"])
-def test_a_damaged_record_does_not_end_the_backup(node, root, log, kind):
+def test_backup_stays_restorable_after_a_segment_or_metadata_object_is_damaged(
+    node, root, log, kind
+):
     back_up(node.lead())
     catalog = log.base(log.bases()[0]).catalog.digest.hex()
     names = {
@@ -266,7 +268,7 @@ def test_only_a_successor_of_the_archives_cluster_may_start_the_next_timeline(no
     node.check_restores(3)
 
 
-def test_cluster_recovered_without_the_archive_claims_it_only_if_the_old_one_is_silent(
+def test_cluster_recovered_offline_takes_over_the_archive_only_if_the_old_one_stops_writing(
     node, root, log, monkeypatch
 ):
     back_up(node.lead())
@@ -322,7 +324,9 @@ def test_a_node_that_is_cut_off_writes_no_receipt(node, log, monkeypatch):
     assert log.receipts() == receipts
 
 
-def test_a_quiet_log_gets_one_receipt_and_then_nothing(node, root, log):
+def test_after_the_last_push_is_archived_one_receipt_is_written_and_then_no_more_objects(
+    node, root, log
+):
     led = back_up(node.lead())
     node.push()
     node.tick(led)
@@ -391,7 +395,7 @@ def upload_as_leader(node, root, was_unencrypted=False, **config):
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_a_new_archive_without_a_key_is_refused(node, root, is_restored):
+def test_backup_to_a_new_archive_is_refused_without_an_encryption_key(node, root, is_restored):
     if is_restored:
         node.machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
     with pytest.raises(ArchiveUnusable, match=r"needs a key.*backup\.allow_unencrypted"):
@@ -431,7 +435,7 @@ def test_archive_only_purge_is_not_reported_as_a_gap(node, archive, tmp_path, ne
     assert not back_up(node.lead() if new_leader else led).progress().gap
 
 
-def test_the_archive_of_another_cluster_stays_refused_while_the_node_leads(node, root):
+def test_backup_to_another_clusters_archive_stays_refused_while_the_node_leads(node, root):
     back_up(node.lead())
     before = objects(root)
     view = archiver_pb2.CoreBackup(cluster_id="other", groups={1: {"leading_term": 1}})
@@ -479,7 +483,9 @@ def test_slow_base_backup_uploads_again_the_packs_that_an_expiry_marked_meanwhil
     assert len(copies - marks) == len(copies & marks) > 0
 
 
-def test_operator_accepted_state_triggers_one_base_backup_once_confirmed(node, log, monkeypatch):
+def test_damaged_state_accepted_by_the_operator_triggers_one_base_backup_once_confirmed(
+    node, log, monkeypatch
+):
     led = back_up(node.lead())
     save_record(node.layout, DamageRecord(base_after=node.read_index(1)))
     counts = []

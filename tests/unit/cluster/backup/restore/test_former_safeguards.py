@@ -30,6 +30,8 @@ from quorepo.internal.v1.archive_pb2 import Safeguards
         ),
     ],
 )
-def test_only_laxer_settings_are_listed_with_their_required_values(lax, strict, needed):
+def test_only_settings_laxer_than_the_former_clusters_are_listed_with_required_values(
+    lax, strict, needed
+):
     assert laxer_settings(Safeguards(**lax), [Safeguards(**strict)]) == needed
     assert laxer_settings(Safeguards(**strict), [Safeguards(**lax)]) == {}

@@ -14,7 +14,7 @@ OTHER_ENDED = (f"{FOLDER_MOVE} remove", "other/", "new/", "")
 REVOKED = ("revoke", "bob", "old/sub/", "")
 
 
-def test_move_remaps_paths_when_it_begins_and_callbacks_when_the_old_folder_is_empty():
+def test_folder_move_maps_paths_at_once_but_the_final_scope_only_once_the_folder_is_empty():
     begun, emptied = LaterMoves([BEGUN]), LaterMoves([BEGUN, EMPTIED])
 
     assert begun.scopes("old/app") == emptied.scopes("old/app") == ["old/app", "new/app"]
@@ -51,7 +51,7 @@ def test_role_lowered_after_a_move_overrides_the_grant_left_in_the_old_folder():
     assert roles["old/"] == "none"
 
 
-def test_bindings_are_equal_only_if_a_folder_move_explains_their_difference():
+def test_differing_oidc_bindings_count_as_equal_only_if_a_folder_move_explains_it():
     def binding(*paths):
         return Binding(repositories=paths).SerializeToString()
 

@@ -79,7 +79,7 @@ def only_warm_came(node, tier):
     assert node.rows("SELECT stored_files, backlog_files, new_bytes FROM tier", 1) == [(2, 1, 0)]
 
 
-def test_stored_files_stay_in_the_tier_and_the_cluster_is_registered(tier, heir):
+def test_restore_leaves_tiered_files_in_the_tier_and_registers_the_new_cluster_there(tier, heir):
     before = contents(tier.root)
     assert with_tier(heir, tier.root).run("--dry-run").exit_code == 0
     assert contents(tier.root) == before

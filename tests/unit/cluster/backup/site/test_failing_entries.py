@@ -148,7 +148,9 @@ def test_recovery_truncates_both_groups_and_lists_dropped_revocations_first(clus
     assert cluster.pushes("n1") == "ab"
 
 
-def test_dropping_needs_every_members_disk_compared_or_declared_lost(cluster, history):
+def test_dropping_a_failing_entry_needs_every_members_disk_compared_or_declared_lost(
+    cluster, history
+):
     stop_at_the_bug(cluster, history)
 
     assert_refused(cluster, cluster.recover("n1", DROP), "disk of n2, n3 was not compared")
@@ -163,7 +165,7 @@ def test_dropping_needs_every_members_disk_compared_or_declared_lost(cluster, hi
     assert cluster.recover("n1", DROP, "--lost=n3", compare=["n2"]).exit_code == 0
 
 
-def test_dropping_is_refused_if_a_node_has_applied_the_entry(cluster, history):
+def test_dropping_a_failing_entry_is_refused_if_another_node_has_applied_it(cluster, history):
     cluster.write("n2", history, applied={1: 4})  # it runs another release
     stop_at_the_bug(cluster, history, ["n1", "n3"])
 
@@ -176,7 +178,7 @@ def test_dropping_is_refused_if_a_node_has_applied_the_entry(cluster, history):
 
 
 @pytest.mark.parametrize("sign", ["segment", "receipt", "later segment", "damage", "other history"])
-def test_dropping_is_refused_if_the_archive_may_have_the_entry(cluster, history, sign):
+def test_dropping_a_failing_entry_is_refused_if_the_archive_may_have_it(cluster, history, sign):
     archived = history
     if sign == "other history":  # only after the entry, so the archive's log is not replayed
         archived = History().push(["a", "b", BUG]).elect(2).push("x")
@@ -196,7 +198,9 @@ def test_dropping_is_refused_if_the_archive_may_have_the_entry(cluster, history,
     assert_refused(cluster, done, "so it may have been acknowledged")
 
 
-def test_dropping_is_refused_if_another_node_has_a_longer_log_in_the_other_group(cluster, history):
+def test_dropping_a_failing_entry_is_refused_if_a_peer_has_a_longer_log_in_the_other_group(
+    cluster, history
+):
     revoked = history.copy().change_access(remove_user={"user": "bob"})
     cluster.write("n2", revoked, applied=BEHIND)
     stop_at_the_bug(cluster, history, ["n1", "n3"])
@@ -204,7 +208,7 @@ def test_dropping_is_refused_if_another_node_has_a_longer_log_in_the_other_group
     assert_refused(cluster, cluster.recover("n1", DROP, compare=["n2", "n3"]), "goes further")
 
 
-def test_dropping_is_refused_if_no_entry_fails(cluster, history):
+def test_recovery_that_should_drop_a_failing_entry_is_refused_if_no_entry_fails(cluster, history):
     cluster.write("n1", history, applied=BEHIND)
     assert_refused(cluster, cluster.recover("n1", DROP, "--lost=n2", "--lost=n3"), "none to drop")
 
@@ -231,7 +235,9 @@ def test_old_journal_is_kept_although_recovery_is_killed_at_each_step(cluster, h
         assert (journal.first_index(1), journal.last_index(1)) == (1, 5)
 
 
-def test_divergence_or_receipt_after_the_dropped_entry_is_ignored(cluster, history):
+def test_recovery_ignores_log_divergence_and_archive_receipts_after_the_dropped_entry(
+    cluster, history
+):
     kept_ms = history.logs[1].entries[2].time_ms
     log = cluster.archive(History().push("ab"))[1]
     log.archive.create(log.receipt_name(Stamp(3, kept_ms, kept_ms + 1000)))

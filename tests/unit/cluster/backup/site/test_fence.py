@@ -120,7 +120,9 @@ def test_lease_counts_from_the_start_of_the_archive_check(start, clock):
     assert "no lease" in str(fence.write_error())
 
 
-def test_an_empty_folder_renews_no_lease(start, clock, root, tmp_path):
+def test_empty_mount_point_in_place_of_the_archive_does_not_renew_the_write_lease(
+    start, clock, root, tmp_path
+):
     fence = asked(start(30))
     root.rename(tmp_path / "unmounted")
     root.mkdir()

@@ -154,14 +154,18 @@ def test_overwritten_log_tail_counts_as_divergence_only_on_a_restored_disk(clust
     assert_asks_for_exports(cluster, "n1", cluster.recover("n1", compare=["n3"]))
 
 
-def test_overwritten_entry_on_a_compared_disk_refused_as_older_requires_exports(cluster, snapshot):
+def test_recovery_asks_for_exports_if_an_older_disk_copy_has_a_conflicting_log_entry(
+    cluster, snapshot
+):
     cluster.write("n1", snapshot.copy(HOUR_MS).elect(2).push("x"))
     refuse(cluster.write("n3", snapshot.push("b"), applied={1: 2}))
 
     assert_asks_for_exports(cluster, "n1", cluster.recover("n1", compare=["n3"]))
 
 
-def test_logs_without_an_overlap_need_the_archive_or_exports(cluster, snapshot):
+def test_recovery_from_disks_whose_logs_do_not_overlap_needs_the_archive_or_exports(
+    cluster, snapshot
+):
     cluster.write("n1", snapshot)
     cluster.write("n3", snapshot.push("bcd"), first=4)
 
@@ -187,7 +191,9 @@ def test_archive_that_does_not_overlap_the_log_stops_a_recovery_but_not_a_takeov
     assert cluster.pushes("n1") == "abcd"
 
 
-def test_overwritten_entry_counts_as_divergence_with_the_exported_option(cluster, snapshot):
+def test_recovery_preview_with_the_exported_option_reports_an_overwritten_entry_as_diverged(
+    cluster, snapshot
+):
     cluster.write("n1", snapshot.copy(HOUR_MS).elect(2).push("x"))
     cluster.write("n3", snapshot.push("b"), applied={1: 2})
 
@@ -202,7 +208,7 @@ def complete_until(*disks, fresh_ms):
     return [one["not_known_after_ms"] for one in report["result"]]
 
 
-def test_last_majority_contact_proves_completeness_only_for_undiverged_unrefused_disks(
+def test_disks_count_as_complete_up_to_the_last_quorum_contact_unless_diverged_or_outdated(
     cluster, snapshot
 ):
     snapshot.change_access(note_use={})
@@ -227,7 +233,7 @@ def test_takeover_uses_an_archive_that_does_not_overlap_its_log(cluster, snapsho
     assert json.loads(done.stdout)["archived_groups"] == [0, 1]
 
 
-def test_only_a_refused_disk_is_listed_as_an_older_copy(cluster, snapshot):
+def test_recovery_preview_lists_as_older_copies_only_disks_that_peers_refused(cluster, snapshot):
     cluster.write("n1", snapshot)
     refuse(cluster.write("n2", snapshot))
 

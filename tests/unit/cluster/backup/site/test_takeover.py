@@ -140,7 +140,9 @@ def test_takeover_adds_archived_pushes_even_if_their_packs_were_merged_since(los
     assert pushes(disk) == "abcd"
 
 
-def test_preview_in_a_scratch_folder_gives_the_same_result(lost, tmp_path_factory):
+def test_takeover_preview_gives_the_same_result_with_and_without_a_scratch_folder(
+    lost, tmp_path_factory
+):
     lost.push("ab")
     disk, scratch = lost.survivor(), tmp_path_factory.mktemp("scratch")
     lost.push("c")
@@ -365,7 +367,9 @@ def test_a_recovery_waits_only_for_an_archive_with_recent_writes(
 
 
 @pytest.mark.parametrize("what", ["take-over", "retry after the claim"])
-def test_a_takeover_and_a_retry_continue_although_the_archive_advances(lost, archive, what):
+def test_takeover_or_retried_recovery_proceeds_while_the_old_cluster_still_archives(
+    lost, archive, what
+):
     lost.push("a")
     disk = lost.survivor()
     if what == "take-over":
@@ -380,7 +384,9 @@ def test_a_takeover_and_a_retry_continue_although_the_archive_advances(lost, arc
 
 
 @pytest.mark.parametrize("source", ["disk", "archive"])
-def test_a_survivor_with_laxer_settings_is_refused(recover_command, lost, archive, source):
+def test_recovery_and_takeover_are_refused_if_settings_are_laxer_than_the_old_clusters(
+    recover_command, lost, archive, source
+):
     disk = node_config.load_config(None).node.data_dir
     if source == "disk":
         (disk / safeguards.FILE_NAME).write_text('{"members": {"n9": {"hiddenRefs": ["refs/a"]}}}')
@@ -422,7 +428,7 @@ def test_a_store_that_refuses_writes_leaves_the_survivor_able_to_start(recover_c
     refuse_unfinished_recovery(node_config.load_config(None).node.data_dir)
 
 
-def test_damaged_survivor_is_refused_until_its_state_is_accepted(lost):
+def test_takeover_from_a_disk_with_a_damaged_state_is_refused_and_advises_accept_state(lost):
     lost.push("ab")
     disk = lost.survivor(applied=2)
     path = state_path(GroupLayout(disk, 1), 1)
@@ -438,7 +444,7 @@ def test_damaged_survivor_is_refused_until_its_state_is_accepted(lost):
             store.read("checking", check_everything)
 
 
-def test_a_superseded_disk_is_refused_unless_no_archive_is_configured(lost):
+def test_takeover_from_a_superseded_disk_is_refused_unless_no_archive_is_configured(lost):
     lost.push("a")
     FenceRecord("tested", timeline=1, superseded_by=2).save(disk := lost.survivor())
 
@@ -447,7 +453,7 @@ def test_a_superseded_disk_is_refused_unless_no_archive_is_configured(lost):
     assert not lost.takeover(disk, url="").is_prepared
 
 
-def test_a_failed_retry_of_the_claim_does_not_let_the_superseded_node_start(lost):
+def test_failed_retry_of_the_timeline_claim_keeps_the_recovery_marked_as_unfinished(lost):
     lost.push("a")
     lost.takeover(disk := lost.survivor()).claim(print)
 
@@ -464,7 +470,7 @@ def test_a_planned_switch_with_all_entries_finishes_and_writes_the_new_cluster_i
     assert (tmp_path / "marker").read_text() == f"{report['new_cluster_id']}\n"
 
 
-def test_laxer_settings_that_appear_after_the_claim_are_refused(lost):
+def test_takeover_is_refused_if_stricter_settings_are_archived_after_its_timeline_claim(lost):
     lost.push("a")
     (takeover := lost.takeover(lost.survivor())).claim(print)
     lost.directory.write_base(safeguards=Safeguards(never_prunes=True))

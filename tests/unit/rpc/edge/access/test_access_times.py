@@ -97,7 +97,7 @@ def change_something(site, pick, *, is_exact):
 
 @pytest.mark.parametrize("is_exact", [True, False])
 @pytest.mark.parametrize("long_search_steps", [0, 10**6], ids=["checkpoints", "none"])
-def test_access_start_time_is_never_before_the_last_loss_of_access(
+def test_computed_start_of_a_users_read_access_is_never_before_its_last_interruption(
     monkeypatch, is_exact, long_search_steps
 ):
     monkeypatch.setattr(access_times, "_LONG_SEARCH_STEPS", long_search_steps)
@@ -127,7 +127,7 @@ HISTORIES = {
 
 
 @pytest.mark.parametrize("history", HISTORIES)
-def test_long_history_changes_neither_access_start_time_nor_lookup_cost(history):
+def test_later_grants_and_renames_change_neither_when_access_began_nor_its_lookup_cost(history):
     def steps_after(count):
         with Site() as site:
             site.grant("@dev", "c/", "read")

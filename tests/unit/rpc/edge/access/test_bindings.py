@@ -65,7 +65,7 @@ async def test_a_token_gets_nothing_from_the_bindings_of_another_issuer(node):
         bindings.bound_limit(directory, "ci", claims)
 
 
-async def test_the_hints_name_the_claims_of_the_bindings_that_do_not_match(node):
+async def test_hint_for_each_unmatched_oidc_binding_names_the_claims_that_differ(node):
     store(node, "ci", binding("matches", {"sub": "ada"}))
     store(node, "ci", binding("near", {"sub": "ada", "ref": "main"}))
     store(node, "ci", binding("far", {"sub": "bob", "ref": "main"}))
@@ -88,7 +88,7 @@ async def test_issuer_at_the_binding_limit_can_only_replace_a_binding(node, monk
         bindings.check_limit(directory, "ci", binding("second"))
 
 
-async def test_a_missing_repository_gets_no_warning_if_the_job_may_create_it(node):
+async def test_binding_to_a_missing_repository_gets_no_warning_if_it_allows_creation(node):
     for operation, count in [("write", 1), ("create", 0)]:
         given = binding(repositories=["team/new"], operations=[operation])
         assert (
@@ -96,7 +96,7 @@ async def test_a_missing_repository_gets_no_warning_if_the_job_may_create_it(nod
         )
 
 
-def test_a_label_comes_only_from_the_claim_that_the_admin_has_named():
+def test_display_name_comes_only_from_the_token_claim_that_the_admin_configured():
     claims = {"email": "ada@example.org", "": "Root"}
 
     assert bindings.claimed_label(claims, "email") == "ada@example.org"

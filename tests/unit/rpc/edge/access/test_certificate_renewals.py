@@ -207,7 +207,9 @@ def test_a_chain_that_does_not_reach_ca_file_is_reported_after_a_start(tmp_path,
         ([OTHER_ROOT], [RENEWED, MID, ROOT]),
     ],
 )
-def test_a_start_with_a_chain_that_may_be_complete_is_healthy(tmp_path, known, chain):
+def test_listener_starts_without_a_warning_if_its_certificate_chain_may_be_complete(
+    tmp_path, known, chain
+):
     assert not Listener(tmp_path, known, chain).warnings()
 
 
@@ -269,7 +271,7 @@ def test_a_public_chain_needs_its_second_intermediate_too(tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize(("system", "known"), [([], []), ([ROOT], [OTHER_ROOT])])
-def test_a_public_chain_is_taken_without_system_cas_or_with_its_root_in_ca_file(
+def test_renewal_by_a_public_ca_is_served_without_system_cas_or_with_its_root_in_ca_file(
     tmp_path, monkeypatch, system, known
 ):
     monkeypatch.setattr("quorepo.rpc.edge.access.tls.system_cas", lambda: pem_of(system) + b"\n")
@@ -297,7 +299,7 @@ def test_an_expired_cross_signature_above_a_known_root_does_no_harm(tmp_path):
         assert not listener.tls.defects()
 
 
-def test_previous_certificate_is_replaced_by_the_suspect_renewal_when_it_expires(tmp_path):
+def test_renewal_that_caused_a_warning_is_served_once_the_old_certificate_expires(tmp_path):
     listener = Listener(tmp_path)
     listener.renew(RENEWED)
     for days in (61, 2):

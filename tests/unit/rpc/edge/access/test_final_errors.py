@@ -24,7 +24,9 @@ async def final_error(error, identity, *, stored):
 
 
 @pytest.mark.parametrize(("actor", "expected"), [("ann", OutcomeUnknown), ("bob", Unavailable)])
-async def test_only_the_callers_own_stored_result_makes_the_outcome_unknown(actor, expected):
+async def test_unavailable_becomes_outcome_unknown_only_if_the_same_caller_has_a_stored_result(
+    actor, expected
+):
     refusal = Unavailable("no leader; nothing was changed")
     error = await final_error(refusal, TENANT, stored=[Mock(actor=actor)])
 
@@ -40,7 +42,7 @@ async def test_only_the_callers_own_stored_result_makes_the_outcome_unknown(acto
         (OPERATOR, DamagedState("a wrong checksum"), DamagedState),
     ],
 )
-async def test_failed_lookup_of_the_stored_result_can_replace_a_not_found_error(
+async def test_not_found_error_can_be_replaced_if_the_lookup_of_an_earlier_attempt_fails(
     identity, failure, expected
 ):
     error = await final_error(RepositoryNotFound("app"), identity, stored=failure)

@@ -74,7 +74,7 @@ async def test_single_repository_credential_cannot_read_other_public_repositorie
     assert not may(Identity("job", "read", limits=ELSEWHERE, by_forge=True), "read", app)
 
 
-async def test_damaged_seal_state_limits_users_file_non_admins_to_status_and_metrics(node, may):
+async def test_if_folder_seals_are_corrupt_users_file_non_admins_may_read_only_the_root(node, may):
     writer, user = Identity("ci", "write", meets_seals=True), node.user("read")
 
     with mock.patch.object(grants, "is_sealed", side_effect=DamagedState("a wrong row")):

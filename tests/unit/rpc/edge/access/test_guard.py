@@ -155,7 +155,7 @@ async def test_unreadable_folder_denies_a_create_and_answers_a_write_with_not_fo
         assert await verdict(node, stranger, "write", path) is RepositoryNotFound
 
 
-async def test_grants_left_on_a_reserved_id_do_not_block_a_push_that_creates(node):
+async def test_grants_on_an_unfinished_repository_creation_do_not_block_push_to_create(node):
     reserved = node.reserve(APP)
     user = node.user("admin", "team/")
     node.grant(user.user, "none", reserved)
@@ -169,7 +169,9 @@ async def test_grants_left_on_a_reserved_id_do_not_block_a_push_that_creates(nod
     assert await verdict(node, user, "write", APP) is RepositoryNotFound
 
 
-async def test_preview_token_gives_no_access_to_real_repositories(node, guard, app):
+async def test_callbacks_token_for_previewing_a_push_gives_no_access_to_real_repositories(
+    node, guard, app
+):
     other = node.create("team/other")
     preview = node.edge.replica.previews.new(APP, None, ObjectFormat.SHA1, {})
     callback = PreviewReader(preview, "callback").now()
@@ -210,7 +212,9 @@ async def test_delayed_request_needs_no_access_to_the_old_path_of_a_renamed_sour
         assert node.edge.base.origins.new(user.user).command().actor == user.user
 
 
-async def test_a_finished_creation_no_longer_needs_the_right_to_create(node, guard):
+async def test_request_that_created_a_repository_continues_after_losing_the_right_to_create(
+    node, guard
+):
     user = node.user("write", "team/")
     with node.request(user):
         await guard.authorize("create", APP)
@@ -360,14 +364,14 @@ async def test_reused_old_path_of_a_public_repository_asks_for_credentials(node,
     assert await verdict(node, ANONYMOUS, "read", APP) is Unauthenticated
 
 
-async def test_mistyped_at_path_gets_a_hint_even_without_access_settings(new_node):
+async def test_mistyped_historical_view_path_gets_a_hint_even_without_access_settings(new_node):
     for path, advice in [(f"{APP}/at/1.1", "for a past moment"), (APP, "")]:
         error = RepositoryNotFound(path)
         new_node.edge.access.guard.add_new_path(FILE_ADMIN, error)
         assert error.next_step.partition(",")[0] == advice
 
 
-async def test_only_its_readers_learn_that_a_mirrored_folder_skips_a_path(node, guard):
+async def test_only_readers_of_a_mirrored_folder_are_told_that_a_path_is_not_mirrored(node, guard):
     mirror_folder(node, "app")
     reader, stranger = node.user("read", "team/"), node.user()
 
@@ -491,7 +495,9 @@ async def test_long_access_recheck_yields_and_skips_finished_requests(node, guar
     assert 0 < close.call_count < 300
 
 
-async def test_idle_guest_is_always_rechecked_and_a_user_only_after_an_access_change(node, guard):
+async def test_idle_request_is_reauthorized_periodically_for_a_guest_but_not_for_a_user(
+    node, guard
+):
     user = node.user("read", "/")
     guest = Identity("team/:guest", revalidator=SimpleNamespace(now=lambda: guest))
 

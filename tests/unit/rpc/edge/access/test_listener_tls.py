@@ -275,7 +275,7 @@ def test_missing_ca_key_error_suggests_certificate_issue(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("days", [365, 5000])
-def test_a_certificate_from_the_future_is_replaced_without_a_warning(tmp_path, caplog, days):
+def test_not_yet_valid_certificate_is_reissued_without_an_expiry_warning(tmp_path, caplog, days):
     listener = Listener(tmp_path)
     certificate = listener.certificate()
     listener.time += datetime.timedelta(days=days)

@@ -177,7 +177,9 @@ async def test_sealed_folder_restricts_users_file_readers_but_not_admins(node, l
 # ---- signed tokens
 
 
-async def test_an_issuers_token_may_name_only_ids_and_gets_no_expiry_warning(node, logins):
+async def test_external_jwt_may_be_scoped_by_repository_ids_alone_and_gets_no_expiry_warning(
+    node, logins
+):
     app, sign = node.create(APP), add_issuer(node)
     token = sign(repositories=None, repository_ids=[app.repository_id])
 
@@ -242,7 +244,7 @@ async def test_minted_token_is_invalid_once_its_parent_token_moves_to_another_us
     assert await status(logins.by_header(minted)) == 401
 
 
-def test_a_guest_cannot_mint(logins):
+def test_guest_login_cannot_mint_tokens(logins):
     with pytest.raises(PermissionDenied):
         logins.inherited_claims(GUEST)
 
@@ -301,7 +303,9 @@ async def test_unverifiable_token_fetches_only_public_repositories(node, logins,
     assert await status(logins.for_fetch(FOREIGN, node.create("team/private").path)) == 401
 
 
-async def test_lagging_node_catches_up_before_trusting_a_guests_link(node, logins):
+async def test_lagging_node_gets_a_read_index_before_logging_a_guest_in_to_a_sealed_folder(
+    node, logins
+):
     assert await logins.by_sealed(Credential("secret"), APP) == GUEST
     assert node.core.read_indexes == 0
 

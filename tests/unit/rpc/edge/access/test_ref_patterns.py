@@ -64,7 +64,7 @@ def test_two_patterns_overlap_if_a_ref_can_match_both(one, other, expected):
     ("pattern", "expected"),
     [("refs/pull", True), ("refs/pull/*", True), ("refs/pull*", False), ("refs/*", False)],
 )
-def test_a_pattern_is_hidden_only_if_all_its_refs_are(pattern, expected):
+def test_ref_pattern_counts_as_hidden_only_if_every_ref_it_can_match_is_hidden(pattern, expected):
     assert is_all_hidden(pattern, (b"refs/pull",)) == expected
 
 

@@ -67,7 +67,7 @@ def test_signature_rule_is_satisfied_only_by_an_equally_strict_rule(change, expe
     assert dataclasses.replace(strict, **change).satisfies(strict) == expected
 
 
-def test_token_ref_limit_counts_as_protection_but_a_size_limit_does_not():
+def test_refs_count_as_protected_under_a_tokens_ref_limit_but_not_under_a_size_limit():
     assert token_limit("agent/*").protects
     assert rule("main", no_delete=True).protects
     assert not rule("main", max_file_bytes=1).protects
@@ -83,7 +83,7 @@ def test_rule_exposes_the_ref_prefixes_that_it_can_match():
     assert token_limit("agent/*").starts == [b""]
 
 
-def test_cache_owner_is_warned_only_of_restrictions_that_apply_to_it():
+def test_rule_on_a_cache_warns_only_of_restrictions_that_its_owner_is_not_exempt_from():
     exempt = rule("*", no_delete=True, pushers=frozenset({"alice"}), protected_files=("/ci/",))
     assert exempt.cache_failures == []
 
@@ -112,7 +112,9 @@ async def test_pusher_names_of_a_caller_depend_on_its_login_source(node, app, id
     assert pusher_names(node.edge.replica.directory, caller_name(identity)) == names
 
 
-async def test_a_rule_exempts_only_its_own_pushers_and_editors(node, app, rules_of):
+async def test_user_allowed_to_push_or_edit_protected_files_by_one_rule_is_not_by_another(
+    node, app, rules_of
+):
     alice, bob = node.user("write"), node.user("write")
     node.rule(app, "a", pushers=[alice.user])
     node.rule(app, "b", protected_files=["/ci/"], file_editors=[alice.user])
@@ -124,7 +126,7 @@ async def test_a_rule_exempts_only_its_own_pushers_and_editors(node, app, rules_
     assert rights(bob) == {"a": (False, True), "b": (True, False)}
 
 
-async def test_a_minted_token_or_a_ci_job_is_never_a_file_editor(node, app, rules_of):
+async def test_minted_token_or_ci_job_may_never_change_protected_files(node, app, rules_of):
     node.rule(app, "*", protected_files=["/ci/"], file_editors=["ci:*"])
 
     def may_edit(*limits, **fields):
@@ -167,7 +169,9 @@ async def test_token_can_set_no_force_or_no_delete_independently(rules_of, flag)
     assert own.matches(MAIN)
 
 
-async def test_ref_limit_of_a_token_counts_as_minted_unless_an_issuer_set_it(rules_of):
+async def test_tokens_ref_limit_is_attributed_to_minting_unless_it_is_from_an_issuers_claim(
+    rules_of,
+):
     claimed = WRITING._replace(refs=(RefLimit("topic"),))
     limits = claimed, claimed._replace(is_minted=True), WRITING._replace(parts=(claimed,)), WRITING
 
@@ -203,7 +207,9 @@ async def test_a_push_mirror_neither_reserves_refs_nor_may_write(node, app, rule
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
-async def test_refusal_does_not_advise_removing_a_sealed_mirror(node, app, rules_of, is_sealed):
+async def test_refused_write_to_a_mirror_advises_removing_the_mirror_only_if_it_is_not_sealed(
+    node, app, rules_of, is_sealed
+):
     node.mirror(app, is_sealed=is_sealed)
     [reserved] = rules_of(ADMIN)
     assert ("remove it" in reserved.name) != is_sealed
@@ -222,7 +228,7 @@ async def test_the_server_signs_only_for_the_refs_of_a_rule_that_asks_for_it(nod
     assert not signs_commits(directory, app, TOPIC, MAIN)
 
 
-async def test_merges_get_the_protected_files_of_all_rules(node, app):
+async def test_protected_file_patterns_for_a_merge_come_from_folder_and_repository_rules(node, app):
     directory = node.edge.replica.directory
     assert file_rules(directory, app) == []
 
@@ -263,7 +269,7 @@ def test_a_refusal_mentions_only_the_other_rules_that_could_stop_a_pusher():
     assert who_can_push(refusing, [narrower, narrower]) == f"{text} (3 rules apply)"
 
 
-def test_refusal_by_a_rule_without_editors_suggests_the_file_editor_option():
+def test_refused_change_of_a_protected_file_names_who_may_change_it_or_how_to_allow_it():
     assert who_can_push(token_limit("topic"), []) == ""
     assert "--file-editor" in who_can_edit(rule("*"))
     assert "only alice can change it" in who_can_edit(rule("*", shown_editors="alice"))
@@ -278,6 +284,8 @@ def test_refusal_by_a_rule_without_editors_suggests_the_file_editor_option():
         (["a" * 81], "a" * 80 + "..."),
     ],
 )
-async def test_a_refusal_shows_few_and_short_names(node, app, rules_of, pushers, shown):
+async def test_list_of_allowed_pushers_in_a_push_refusal_is_truncated(
+    node, app, rules_of, pushers, shown
+):
     node.rule(app, "main", pushers=pushers)
     assert [one.shown_pushers for one in rules_of(ADMIN)] == [shown]

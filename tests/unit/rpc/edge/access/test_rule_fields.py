@@ -22,7 +22,7 @@ from quorepo.v1 import options_pb2
 from quorepo.v1.rule_pb2 import Rule, SetRuleRequest
 
 
-def test_every_rule_proto_field_is_classified():
+def test_every_rule_proto_field_is_listed_as_a_restriction_or_a_non_restriction():
     assert {*RESTRICTIONS, *OTHER_FIELDS} == set(Rule.DESCRIPTOR.fields_by_name)
 
 
@@ -76,7 +76,7 @@ def test_a_stricter_rule_restricts_as_much_as_a_laxer_one_but_not_the_reverse(st
     assert not restricts_refs_equally(strict, lax)
 
 
-def test_a_rule_for_other_files_does_not_restrict_as_much():
+def test_rule_that_protects_different_files_does_not_count_as_equally_strict():
     assert not restricts_as_much(Rule(protected_files=["x"]), Rule(protected_files=["y"]))
 
 

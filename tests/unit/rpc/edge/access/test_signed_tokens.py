@@ -68,7 +68,7 @@ def test_the_audit_text_of_a_refusal_names_an_actor_only_if_there_is_one():
     assert RefusedToken("too old").why == "too old"
 
 
-def test_the_cache_keeps_many_short_tokens_but_few_long_ones():
+def test_verification_cache_keeps_many_short_tokens_but_few_long_ones():
     check = mock.Mock()
     cached = cached_by_token(1000)(check)
     long = "x" * SHORT_HEADER_CHARACTERS

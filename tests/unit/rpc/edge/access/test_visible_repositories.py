@@ -44,14 +44,18 @@ async def test_undelete_needs_a_token_with_both_read_and_delete(node, visible):
     assert not visible.may_undelete(token("read"), row)
 
 
-async def test_a_token_could_read_a_deleted_repository_only_within_its_limits(node, visible):
+async def test_deleted_repository_counts_as_readable_only_within_the_tokens_path_scope(
+    node, visible
+):
     row = await deleted(node, node.create("team/app"))
 
     assert visible.could_read(token("read"), row)
     assert not visible.could_read(token("read", path="other/"), row)
 
 
-async def test_only_admins_could_read_a_deleted_repository_of_a_sealed_folder(node, visible):
+async def test_deleted_repository_in_a_sealed_cache_folder_counts_as_readable_only_for_admins(
+    node, visible
+):
     add_cache(node, "cache/")
     app = node.create("cache/app")
     node.mirror(app, inherits=True, is_sealed=True)
@@ -91,7 +95,9 @@ async def test_listing_has_only_repositories_that_match_the_filter(node, visible
         assert await pages(visible, Identity("admin"), **options) == [["team/app"]]
 
 
-async def test_a_page_ends_early_only_at_a_readable_path(node, visible, monkeypatch):
+async def test_listing_page_cut_short_by_the_scan_limit_ends_at_a_repository_the_caller_can_read(
+    node, visible, monkeypatch
+):
     monkeypatch.setattr(listings, "_FOUND_MAX", 1)
     monkeypatch.setattr(visible_repositories, "_BATCHES_MAX", 2)
     reader = node.user("read", "team/")

@@ -92,7 +92,7 @@ def test_a_clock_that_keeps_going_back_makes_a_bounded_number_of_files(tmp_path)
     assert kept(file_set) == at(*range(1, 65))
 
 
-def test_only_the_first_append_reads_a_file(tmp_path, monkeypatch):
+def test_only_the_first_append_reads_the_existing_audit_file(tmp_path, monkeypatch):
     file_set = FileSet(tmp_path, "a", 10_000)
     file_set.append(at(1))
     with monkeypatch.context() as patch:

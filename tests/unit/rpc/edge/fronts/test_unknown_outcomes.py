@@ -20,7 +20,9 @@ def test_front_that_misses_three_polls_is_marked_down(reports, is_up):
     assert front.is_up == is_up
 
 
-async def test_cancel_outcome_is_unknown_while_a_front_does_not_answer(tmp_path):
+async def test_cancelling_a_request_has_an_unknown_outcome_if_a_front_process_does_not_answer(
+    tmp_path,
+):
     fronts = Fronts(0, None, None, None, None, EdgeMetrics(), tmp_path)
     link = mock.Mock(call=mock.AsyncMock(side_effect=[b"", TimeoutError]))
     fronts._fronts.append(ConnectedFront(link, mock.Mock(), is_up=True))

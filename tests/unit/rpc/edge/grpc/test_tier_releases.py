@@ -63,7 +63,9 @@ def node():
         yield Node(machine)
 
 
-def test_the_pages_name_each_file_once_and_only_unneeded_files_are_released(node, monkeypatch):
+def test_object_store_listing_names_each_file_once_and_only_unneeded_ones_are_released(
+    node, monkeypatch
+):
     monkeypatch.setattr(tier_releases, "_PAGE_FILES", 2)
     pages = [node.page()]
     while pages[-1].next_page_token:
@@ -74,7 +76,7 @@ def test_the_pages_name_each_file_once_and_only_unneeded_files_are_released(node
     assert node.release([*NAMES, ORPHAN]) == [*NAMES[:3], ORPHAN]
 
 
-def test_stale_superseded_or_foreign_node_releases_no_files(node):
+def test_object_store_release_is_refused_if_superseded_without_majority_or_wrong_cluster(node):
     with pytest.raises(Rejected, match="the request names another"):
         node.release(NAMES, cluster_id="other")
     for files in (["zz"], NAMES * 200):
@@ -90,7 +92,7 @@ def test_stale_superseded_or_foreign_node_releases_no_files(node):
     assert len(node.page().unneeded) == 3
 
 
-def test_a_file_in_the_backlog_is_needed_because_its_upload_may_be_under_way(node):
+def test_file_queued_for_upload_stays_needed_after_its_repository_is_deleted(node):
     node.machine.apply(log_pb2.DeleteRepository(repository_id=KEPT, path="kept"))
     assert node.page().needed == [NAMES[5]]
 
@@ -111,7 +113,7 @@ def test_rejected_release_command_releases_no_files(node):
         node.release([ORPHAN])
 
 
-def test_a_file_that_is_pushed_just_before_the_command_is_not_released(node):
+def test_pack_pushed_just_before_the_release_command_is_kept_in_the_object_store(node):
     """The node applies the push and the command only after the leader has answered."""
     unapplied = []
 
@@ -130,7 +132,7 @@ def test_a_file_that_is_pushed_just_before_the_command_is_not_released(node):
     assert node.release([new.digest.hex(), ORPHAN]) == [ORPHAN]
 
 
-def test_listing_and_release_are_refused_without_a_tier(node):
+def test_listing_and_releasing_files_are_refused_if_the_object_store_tier_is_disabled(node):
     with Machine() as node.machine:
         for call in (node.page, lambda: node.release(NAMES)):
             with pytest.raises(Rejected, match="not enabled"):

@@ -360,7 +360,7 @@ def test_pending_restart_is_reported_but_the_cluster_stays_healthy():
     assert "n2, n3: backup.url" in found.problems[0].what
 
 
-def test_advice_exports_and_empties_a_removed_member_before_starting_it():
+def test_advice_for_a_removed_member_is_to_export_and_wipe_its_data_before_starting_it():
     for change in (recovered, old_ones_run):
         status = picture()
         change(status)
@@ -429,7 +429,7 @@ def held_below_the_base(*upgraded):
     return status
 
 
-def test_feature_level_held_below_the_base_stops_pushes_on_upgraded_nodes():
+def test_cluster_feature_level_held_below_a_new_releases_minimum_stops_pushes_on_its_nodes():
     assert assess(held_below_the_base()).verdict == "healthy"
 
     found = assess(held_below_the_base(1))
@@ -440,7 +440,7 @@ def test_feature_level_held_below_the_base_stops_pushes_on_upgraded_nodes():
     assert "everything is served" not in found.meaning
 
 
-def test_a_stopped_node_that_holds_the_level_below_the_base_is_an_outage():
+def test_cluster_is_unavailable_if_a_stopped_node_holds_the_feature_level_below_the_minimum():
     down(2)(status := held_below_the_base(0, 1))
     found = assess(status)
     assert (found.verdict, found.problems[0].kind) == ("unavailable", "level_held")
@@ -464,7 +464,7 @@ def test_recovery_is_advised_on_the_survivor_with_the_longest_log():
 @pytest.mark.parametrize(
     "sign", [condition(0, superseded_by=2), node(1, other_cluster_removed_us=True)]
 )
-def test_a_second_learner_is_not_told_to_take_over_too(sign):
+def test_after_a_takeover_the_other_learner_is_advised_to_join_the_new_cluster(sign):
     all_of(second_site, node(1, other_cluster_id=OTHER, peer_address="n2:7423"), sign)(
         status := picture()
     )
@@ -732,7 +732,7 @@ def url(position, state, address="https://user:hush@lb.invalid"):
     ],
     ids=["own", "shared with an older node", "another node reaches it", "drained", "never"],
 )
-def test_only_a_url_that_has_stopped_working_degrades_health(changes, verdict, kind):
+def test_unreachable_public_url_degrades_health_only_if_it_worked_before(changes, verdict, kind):
     status = picture()
     all_of(*changes)(status)
     found = assess(status)
@@ -764,13 +764,13 @@ def test_unresolvable_host_name_suggests_the_advertise_host_setting(change, kind
 
 
 @pytest.mark.parametrize("cause", ["UNKNOWN: {grpc_status:14}", "{}", "half {"])
-def test_cause_with_braces_is_shown_as_it_is(cause):
+def test_read_failure_text_with_curly_braces_appears_verbatim_in_the_health_summary(cause):
     status = picture()
     condition(2, read_failure=cause)(status)
     assert assess(status).served == f"pushes and clones at n1, n2; nothing at n3 ({cause})"
 
 
-def test_no_node_takes_pushes_while_log_time_is_ahead():
+def test_health_reports_clones_only_while_raft_log_timestamps_are_ahead_of_the_clock():
     status = picture()
     condition(0, log_time_ahead_ms=48 * HOUR_MS)(status)
     assert assess(status).served == "clones only at n1, n2, n3 (log time is ahead)"

@@ -68,7 +68,7 @@ def test_edge_process_reports_its_own_fds_memory_and_start_time():
     assert found["process_resident_memory_bytes", "edge"] > 10 * _MIB
 
 
-def test_the_workers_time_goes_on_rising_after_their_parent_was_restarted(monkeypatch):
+def test_worker_cpu_time_metric_keeps_rising_after_the_workers_parent_restarts(monkeypatch):
     code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {_WORKER!r}], input=b'')"
     metrics, seen = ProcessMetrics(), [0.0]
     for _ in range(2):

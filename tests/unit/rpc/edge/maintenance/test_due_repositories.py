@@ -86,7 +86,7 @@ async def test_scan_queries_the_transaction_history_only_once(state):
     ("prune_interval_s", "searches"),
     [(86_400.0, [8, 8, 8, 8, 8, 8, 2]), (150.0, [20, 20, 10]), (30.0, [50])],
 )
-async def test_first_scan_reads_all_repositories_and_later_scans_split_a_round(
+async def test_first_scan_reads_all_repositories_and_later_scans_each_read_a_share(
     state, prune_interval_s, searches
 ):
     state.push(IDS[-1], 3)  # before the start
@@ -125,7 +125,9 @@ async def test_each_repository_is_due_for_a_repack_once_a_day_after_startup(stat
     assert sorted(one for ids in by_hour for one in ids) == IDS
 
 
-async def test_first_round_over_many_repositories_takes_several_scans(state, monkeypatch):
+async def test_first_pass_over_very_many_repositories_is_spread_over_several_scans(
+    state, monkeypatch
+):
     monkeypatch.setattr(due_repositories, "_FIRST_SEARCHED_MIN", 20)
     monkeypatch.setattr(due_repositories, "_ASSUMED_REPOSITORIES", 100)
     due = DueRepositories(state.reader, StorageSection())
@@ -155,7 +157,9 @@ async def repack_times(state, clock, busy_s):
 
 
 @pytest.mark.parametrize(("busy_s", "times"), [(0, [40]), (200, [240]), (700, [600, 740])])
-async def test_a_repack_waits_for_a_pause_but_ten_minutes_at_most(state, clock, busy_s, times):
+async def test_repack_waits_up_to_ten_minutes_for_the_repository_to_become_idle(
+    state, clock, busy_s, times
+):
     assert await repack_times(state, clock, busy_s) == times
 
 

@@ -25,7 +25,7 @@ async def finish(reached, **running):
     return await Members(core, reads).finish_upgrade(nodes, asked)
 
 
-async def test_upgrade_to_the_base_level_ignores_stopped_members_and_stops_there():
+async def test_finish_upgrade_ignores_stopped_members_but_rises_only_to_the_minimum_feature_level():
     rise = await finish(BASE_LEVEL - 1, n1=BASE_LEVEL + 1, n2=BASE_LEVEL)
     assert rise == (BASE_LEVEL - 1, BASE_LEVEL)
 

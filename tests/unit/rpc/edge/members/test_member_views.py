@@ -51,7 +51,7 @@ def test_change_shows_the_progress_of_its_slowest_group():
     assert change_message(change("ADD"), status_with(VOTER, LEARNER)).catch_up.percent == 40
 
 
-def test_unregistered_member_is_listed_once_with_its_slowest_group():
+def test_raft_member_missing_from_the_node_list_is_shown_once_with_its_slowest_group():
     nodes = []
     add_member_details(nodes, status_with(VOTER, LEARNER), draining=())
 

@@ -171,7 +171,9 @@ def test_plan_warns_if_no_failure_would_be_tolerated_afterwards() -> None:
 
 
 @pytest.mark.parametrize(("serves", "refused"), [("", False), ("c", False), ("other", True)])
-def test_forget_is_refused_if_the_node_serves_another_cluster(serves: str, refused: bool) -> None:
+def test_forgetting_a_node_is_refused_while_it_serves_another_cluster(
+    serves: str, refused: bool
+) -> None:
     found = core_pb2.IdentifyNodeResponse(cluster_id=serves)
     plan = forget_plan(picture("n1", "n2"), "n3", found)
     assert plan.groups[0].before == plan.groups[0].after

@@ -43,7 +43,7 @@ def node(monkeypatch):
     return node
 
 
-async def test_busy_node_does_not_request_its_read_index_early(node):
+async def test_node_that_is_slow_only_from_load_does_not_prefetch_a_read_index(node):
     for _ in range(3):
         await node.serve(QUICK_S, 1)
         node.now_s += 3600

@@ -67,7 +67,7 @@ def test_tag_ending_in_head_does_not_shadow_its_parent_name():
     assert refused(["tags/x/HEAD"], [kept("*")], ["tags/x"]) == {}
 
 
-def test_rule_for_the_default_branch_allows_other_ambiguous_names():
+def test_rule_on_main_does_not_stop_a_tag_from_sharing_the_name_of_another_branch():
     assert refused(["tags/x"], [kept("main")], ["heads/x"]) == {}
 
 
@@ -104,13 +104,13 @@ def test_of_two_new_ambiguous_refs_the_protected_one_wins_or_else_the_branch(nam
     assert refused(names, [kept("*")]) == {"tags/x": "heads/x"}
 
 
-def test_files_only_rule_allows_ambiguous_names_if_it_covers_both_refs():
+def test_protected_files_rule_allows_a_tag_named_like_a_branch_if_it_covers_both():
     assert refused(["tags/x", "tags/heads/y"], [with_files("*")], ["heads/x"]) == {}
 
     for strict in with_files("heads/*"), with_files("*", no_delete=True):
         assert refused(["tags/x"], [strict], ["heads/x"]) == {"tags/x": "heads/x"}
 
 
-def test_files_only_rule_refuses_a_tag_named_like_the_default_branch():
+def test_protected_files_rule_refuses_a_tag_named_like_the_default_branch():
     found = refused(["tags/main", "tags/x", "heads/x"], [with_files("*")], coming_head="heads/x")
     assert found == {"tags/main": "heads/main", "tags/x": "heads/x"}

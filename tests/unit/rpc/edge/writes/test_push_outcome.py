@@ -31,7 +31,7 @@ def test_a_push_counts_as_failed_only_after_a_fault_of_the_cluster(statuses, err
     assert outcome_of(*statuses).result_label(error) == label
 
 
-def test_a_refused_pack_refuses_only_the_refs_without_a_status():
+def test_unpack_error_fails_only_the_refs_that_have_no_status_yet():
     outcome = PushOutcome(3, statuses={0: NG})
     outcome.refuse_pack("too large")
     expected = NG, Ng("unpacker error: too large"), Ng("unpacker error")
@@ -45,7 +45,7 @@ def test_a_refused_pack_refuses_only_the_refs_without_a_status():
     ("status", "before", "after"),
     [(NG, "ok", "no leader"), (OK, "ok", "ok"), (NG, "too large", "too large")],
 )
-def test_outage_becomes_the_unpack_error_only_if_it_is_the_first_to_refuse_a_ref(
+def test_outage_is_reported_as_the_unpack_error_only_if_it_is_a_refs_first_failure(
     status, before, after
 ):
     outcome = outcome_of(status, unpack=before)

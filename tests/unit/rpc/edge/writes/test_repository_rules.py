@@ -156,7 +156,7 @@ async def test_checked_head_change_is_pinned_to_the_old_head_value(node, app, re
     assert (await check(node, app, branch=TOPIC, expected_branch=MAIN)).expected_branch == MAIN
 
 
-async def test_a_callback_refuses_a_change_of_head(node, app, receiver):
+async def test_denial_by_a_push_callback_blocks_a_change_of_the_default_branch(node, app, receiver):
     add_callback(node, "team/")
     receiver.allows = False
 
@@ -365,7 +365,7 @@ async def test_moved_or_forked_refs_are_checked_only_against_newly_applying_rule
             await check(node, app)
 
 
-async def test_the_size_of_the_source_counts_for_a_rename_but_not_for_a_fork(node, app):
+async def test_target_folders_repository_size_limit_blocks_a_rename_but_not_a_fork(node, app):
     node.rule("new/", "*", max_repository_bytes=1)
 
     assert (await fork(node, app)).judged_counter == (await view_of(node, app)).row.counter

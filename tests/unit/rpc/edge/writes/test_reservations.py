@@ -33,7 +33,7 @@ def test_concurrent_path_operations_are_linearizable(seed: int) -> None:
         pytest.param(11137, id="rename moved the path of an undeletion under way"),
     ],
 )
-def test_seeds_that_once_failed_are_linearizable(seed: int) -> None:
+def test_path_operations_are_linearizable_for_regression_seeds(seed: int) -> None:
     check(seed)
 
 

@@ -270,7 +270,9 @@ async def test_only_history_of_refs_under_a_rule_is_exempt_from_its_checks(app, 
         assert set(refused) == expected
 
 
-async def test_a_clean_push_is_compared_only_with_its_ref_and_the_default_branch(node, app, walked):
+async def test_push_without_violations_is_compared_only_with_its_ref_and_the_default_branch(
+    node, app, walked
+):
     await app.push(TOPIC, SECOND)
     await app.push(TAG, UNRELATED)
     third = Commit(b"third", SECOND)
@@ -312,7 +314,9 @@ async def test_only_a_deletable_branch_may_revert_to_the_default_branchs_protect
     assert (name not in refused) == is_allowed
 
 
-async def test_a_restore_into_a_new_repository_needs_signatures(checker, app):
+async def test_restore_of_unsigned_commits_into_a_new_repository_violates_a_signature_rule(
+    checker, app
+):
     checks = checker.begin([rule("*", require_signatures=True)], [change(MAIN, None, UNRELATED)])
     packs = await app.packs(UNRELATED)
     assert set(await checks.with_objects(None, ObjectFormat.SHA1, packs, is_restore=True)) == {MAIN}
@@ -339,7 +343,9 @@ async def test_no_worker_is_asked_whether_a_tag_is_forced(node, checker, app):
     assert not node.worker_jobs
 
 
-async def test_new_commits_share_history_only_if_they_reach_an_accepted_one(checker, app):
+async def test_pushed_commits_count_as_related_history_only_if_they_reach_an_existing_commit(
+    checker, app
+):
     for commit, expected in (SECOND, True), (UNRELATED, False):
         packs = await app.packs(commit)
         found = await checker.shares_history(await app.view(), [commit.oid], [FIRST.oid], packs)

@@ -104,7 +104,9 @@ async def test_nodes_own_writes_bypass_ref_rules(node, app):
     assert await node.edge.checks.gate.still_holds(proposal, verdict)
 
 
-async def test_first_push_needs_create_and_write_rights_and_later_writes_only_one(node, app):
+async def test_first_push_needs_create_and_write_rights_and_later_writes_only_one_of_them(
+    node, app
+):
     new, first = node.reserve("team/new"), creation(MAIN)
     writes, creates = token("read", "write"), token("read", "create")
 
@@ -162,7 +164,7 @@ async def test_a_read_index_is_needed_only_for_access_settings_that_may_be_outda
     assert node.core.read_indexes == 0
 
 
-async def test_verdict_is_invalidated_by_a_new_rule(node, app):
+async def test_passed_write_check_no_longer_holds_after_a_new_ref_rule_is_added(node, app):
     gate, proposal = node.edge.checks.gate, await proposed(node, app, DELETION)
     verdict = await gate.check(proposal)
     assert await gate.still_holds(proposal, verdict)
@@ -459,7 +461,9 @@ async def test_replace_refs_are_allowed_only_in_the_first_push(
     assert bool((await node.edge.checks.gate.check(proposal)).refused) != is_first
 
 
-async def test_a_push_that_saw_refs_is_no_first_push_even_if_they_are_gone_now(node, app):
+async def test_replace_ref_push_gets_no_first_push_exemption_if_all_refs_are_deleted_meanwhile(
+    node, app
+):
     node.rule("team/", "stable", no_force=True)
     proposal = await proposed(node, app, REPLACEMENT)
     store(node, await proposed(node, app, DELETION))
@@ -587,7 +591,9 @@ async def test_callback_is_not_asked_about_already_refused_refs(node, app, callb
     assert [name for name, _old, _new in callback.refs] == [TOPIC, OTHER]
 
 
-async def test_a_preview_adds_the_requests_packs_only_until_they_are_stored(node, app, callback):
+async def test_callbacks_preview_of_a_push_includes_its_incoming_packs_only_until_they_are_stored(
+    node, app, callback
+):
     """A merge may have replaced them before a later part of the request."""
     await check(node, app, FORWARD, brings=SECOND)
     await check(node, app, creation(TOPIC), brings=pretended_pack(1), is_begun=True)

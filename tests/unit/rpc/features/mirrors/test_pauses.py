@@ -51,7 +51,7 @@ def paused(clock):
 
 
 @pytest.mark.parametrize("status", [200, 401, 404])
-def test_mirrors_wait_for_the_first_mirrors_probe_after_a_pause(paused, status):
+def test_after_a_backoff_one_mirror_probes_the_source_while_the_others_wait(paused, status):
     with contextlib.suppress(SourceFailed), paused.with_backoff(mirror("a")):
         sent = [is_sent(paused, name) for name in "bac"]  # a cache's run makes nested requests
         if status != 200:

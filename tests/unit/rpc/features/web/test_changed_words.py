@@ -113,7 +113,7 @@ def test_highlights_nest_inside_syntax_spans_and_change_no_text():
     assert marks > 500
 
 
-def test_long_blocks_and_the_end_of_a_large_page_are_not_compared(monkeypatch):
+def test_word_diff_skips_very_long_blocks_and_stops_at_a_budget_per_page(monkeypatch):
     compared = []
     real = changed_words._changed
     monkeypatch.setattr(

@@ -75,7 +75,9 @@ async def test_slow_receiver_gets_few_duplicate_deliveries(work_s, workers, repo
 
 @pytest.mark.parametrize(("outage", "repositories"), [("refuses", 800), ("hangs", 80)])
 @in_virtual_time
-async def test_a_slow_receiver_recovers_from_an_outage(outage, repositories):
+async def test_slow_receiver_gets_its_backlog_promptly_with_few_duplicates_after_an_outage(
+    outage, repositories
+):
     server = Server(1, workers=1)
     async with sending_to(server) as sender:
         setattr(server, outage, always)
@@ -88,7 +90,7 @@ async def test_a_slow_receiver_recovers_from_an_outage(outage, repositories):
 
 
 @in_virtual_time
-async def test_a_fast_receiver_that_turns_slow_recovers(caplog):
+async def test_concurrency_is_reduced_when_a_fast_receiver_turns_slow(caplog):
     caplog.set_level(logging.INFO, "quorepo.rpc.features.webhooks.receivers")
     server = Server(0.01, workers=1)
     async with sending_to(server) as sender:
@@ -110,7 +112,9 @@ async def test_the_webhooks_of_one_receiver_share_its_window():
 
 @pytest.mark.parametrize("work_s", [0.05, 12])
 @in_virtual_time
-async def test_a_parallel_receiver_has_the_full_rate_after_two_rounds(work_s):
+async def test_deliveries_to_a_parallel_receiver_reach_full_concurrency_within_two_round_trips(
+    work_s,
+):
     server = Server(work_s)
     async with sending_to(server) as sender:
         took_s = await sender.delivered(sender.backlog(800))
@@ -124,7 +128,9 @@ async def test_a_parallel_receiver_has_the_full_rate_after_two_rounds(work_s):
     [("refuses", 0.05, _PAUSE_MAX_S), ("hangs", 0.05, 20), ("refuses", 8, 40), ("hangs", 8, 240)],
 )
 @in_virtual_time
-async def test_a_parallel_receiver_regains_the_full_rate(outage, work_s, delay_s_max):
+async def test_deliveries_to_a_parallel_receiver_regain_full_concurrency_after_an_outage(
+    outage, work_s, delay_s_max
+):
     server = Server(work_s)
     async with sending_to(server) as sender:
         setattr(server, outage, always)
@@ -223,7 +229,7 @@ async def test_no_delivery_starts_without_the_lease_and_none_is_duplicated(build
     assert server.requests == len(events)
 
 
-async def test_a_cancelled_waiter_frees_no_slot():
+async def test_cancelled_semaphore_waiter_does_not_release_the_holders_slot():
     slots = ResizableSemaphore(1)
     async with slots.slot("holder"):
         with pytest.raises(TimeoutError):
