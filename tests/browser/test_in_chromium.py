@@ -134,7 +134,7 @@ def test_readme_shows_images_from_its_own_repository(visit):
     assert picture.evaluate("image => image.decode().then(() => image.naturalWidth)") == 40
 
 
-def test_the_readme_shows_the_picture_for_the_theme(visit):
+def test_readme_shows_the_dark_or_light_image_that_matches_the_color_scheme(visit):
     visitor = visit(f"/{HOSTILE}")
     for theme, shown in (("dark", "by night"), ("light", "by day")):
         visitor.tab.emulate_media(color_scheme=theme)

@@ -189,13 +189,15 @@ def test_multi_part_push_fails_if_the_outcome_of_a_later_part_is_unknown(user, m
     assert_repeat_succeeds(user, *refs)
 
 
-def test_a_refused_ref_does_not_hide_that_another_is_uncertain(user, monkeypatch):
+def test_push_with_a_refused_ref_and_an_unconfirmed_one_reports_an_unknown_outcome(
+    user, monkeypatch
+):
     monkeypatch.setattr(user.server.core, "answers_lost", 1)
     assert_uncertain(user.push(A, HIDDEN))
     assert user.stored() == {A}
 
 
-def test_a_push_outlasts_a_slow_callback(user):
+def test_push_succeeds_although_a_slow_callback_exceeds_the_nodejs_idle_timeout(user):
     def allow_late(hook):
         hook.ended.wait(NODE_JS_PATIENCE_S + 2)
         return YES

@@ -231,7 +231,7 @@ def failing(node):
     return node.do(ask())
 
 
-def test_hung_job_is_reported_until_it_continues(node, fatal, caplog):
+def test_hung_job_is_logged_and_listed_as_failing_until_it_resumes(node, fatal, caplog):
     released = asyncio.Event()
     job = BackgroundJob(
         "stuck", released.wait, 3600, starts_immediately=True, is_vital=True, hangs_after_s=0.01

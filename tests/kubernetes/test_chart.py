@@ -169,7 +169,7 @@ def test_helm_lint_passes(control_plane):
 
 @pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "every option"])
 @pytest.mark.usefixtures("stand_in_definitions")
-def test_the_api_server_takes_the_chart_and_every_pod_is_restricted(release, values):
+def test_chart_installs_and_every_pod_meets_the_restricted_pod_security_standard(release, values):
     release.helm("install", values=values)
     objects = release.render(values)
     hooks = [
@@ -329,7 +329,9 @@ def test_an_install_that_would_leave_members_without_a_pod_is_refused(release):
     release.helm("install", values={"replicas": 4})
 
 
-def test_upgrade_hook_checks_the_config_without_objects_that_the_upgrade_creates(offline, tmp_path):
+def test_upgrade_hook_can_check_the_config_before_new_secrets_and_configmaps_exist(
+    offline, tmp_path
+):
     extra = [
         {"name": kind, "valueFrom": {kind: {"name": "new", "key": "a"}}}
         for kind in ("secretKeyRef", "configMapKeyRef")
@@ -360,7 +362,7 @@ def test_reapplied_helm_template_output_never_replaces_secrets_or_cluster_config
     assert release.data("configmap", "git-quorepo-cluster") == RECORD["data"]
 
 
-def test_maintenance_command_is_refused_by_helm_install_and_upgrade(release):
+def test_helm_install_and_upgrade_refuse_the_maintenance_values_meant_for_helm_template(release):
     values = {"maintenance": {"pod": "git-quorepo-0", "command": "restore --yes"}}
     assert "only for `helm template`" in release.helm("install", values=values, check=False).stderr
     release.helm("install")
@@ -427,7 +429,7 @@ def test_node_may_update_only_the_pvcs_of_its_own_helm_release(release):
     assert not may("update", "other")
 
 
-def test_documented_steps_put_an_extended_ca_into_the_immutable_configmap(release, tmp_path):
+def test_documented_steps_update_the_ca_bundle_in_the_immutable_configmap(release, tmp_path):
     release.helm("install")
     release.fill_record()
     (block,) = (one for one in page("certificates.md").split("```") if "replace --force" in one)
@@ -472,7 +474,7 @@ def test_config_change_restarts_the_pods_and_a_replica_count_change_does_not(off
     assert template({"config": {"workers": {"count": 4}}}) != usual
 
 
-def test_hold_level_value_only_adds_one_environment_variable(offline):
+def test_hold_level_helm_value_sets_quorepo_hold_level_and_changes_nothing_else_in_the_pod(offline):
     usual, held = (
         only(offline.render(values), "StatefulSet")["spec"]["template"]
         for values in ({}, {"holdLevel": True})

@@ -139,7 +139,7 @@ def test_pods_with_mtls_become_ready_and_a_drain_never_colocates_two(tmp_path):
         assert pod()["spec"]["nodeName"] == machine
 
 
-def test_single_machine_runs_two_pods_by_default_and_all_with_schedule_anyway(tmp_path):
+def test_one_host_schedules_two_of_three_pods_by_default_and_all_with_schedule_anyway(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         next(reader.steps("Install"))  # writes git.yaml
         reader.type(f"kubectl taint node machine-{{1,2,3,4,5}} {CORDON}")

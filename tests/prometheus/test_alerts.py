@@ -53,7 +53,9 @@ def test_separate_scrape_jobs_raise_no_two_clusters_alert_and_a_down_job_alerts_
 
 
 @pytest.mark.parametrize(("silent", "alert"), [(0, "QuorepoScrapeFails"), (1, "QuorepoNodeDown")])
-def test_failed_scrape_alerts_as_node_down_only_if_peers_also_miss_a_node(tmp_path, silent, alert):
+def test_failed_scrape_raises_the_node_down_alert_only_if_a_peer_reports_a_silent_node(
+    tmp_path, silent, alert
+):
     series = node("n1") | problem("n1", "node_silent", silent)
     series['up{instance="n2",job="quorepo"}'] = f"0{ALWAYS}"
     check_alerts(tmp_path, series, {alert: (2 * MINUTE, None)})
@@ -67,7 +69,7 @@ def test_wrong_time_on_all_nodes_raises_an_alert(tmp_path):
     check_alerts(tmp_path, series, expected)
 
 
-def test_fenced_nodes_raise_alerts(tmp_path):
+def test_superseded_cluster_and_expired_backup_lease_each_raise_an_alert(tmp_path):
     series = node("n1") | problem("n1", "superseded") | problem("n1", "no_lease")
     check_alerts(
         tmp_path, series, {"QuorepoSuperseded": (0, None), "QuorepoNoLease": (MINUTE, None)}
@@ -89,7 +91,7 @@ def test_a_killed_hung_process_raises_an_alert(tmp_path):
     check_alerts(tmp_path, {**node("n1"), name: "0+1x100"}, {"QuorepoProcessHung": (15, None)})
 
 
-def test_busy_refusals_raise_an_alert_and_a_long_queue_does_not(tmp_path):
+def test_refusing_clients_as_busy_raises_an_alert_and_a_long_queue_does_not(tmp_path):
     name = 'quorepo_busy_refusals_total{instance="n1",job="quorepo",limit="push.wait_s"}'
     queues = node("n1", quorepo_workers_queue=62, quorepo_pushes_waiting=64)
     fires = {"QuorepoClientsRefusedAsBusy": (5 * MINUTE + 15, None)}
@@ -272,7 +274,9 @@ def test_lasting_event_loop_lag_raises_an_alert_and_one_pause_does_not(tmp_path)
     check_alerts(tmp_path, node("n1") | {name: "0+14x100"}, fires)
 
 
-def test_saturated_edge_cpu_raises_an_alert_and_a_burst_or_another_job_does_not(tmp_path):
+def test_sustained_edge_process_cpu_load_alerts_but_a_burst_or_another_scrape_job_does_not(
+    tmp_path,
+):
     name = 'process_cpu_seconds_total{instance="n1",job="%s",process="edge"}'
     fires = {"QuorepoEdgeSaturated": (11 * MINUTE + 45, None)}
     check_alerts(tmp_path, node("n1") | {name % "quorepo": "0+14x100"}, fires)
@@ -350,7 +354,9 @@ def test_data_growth_raises_an_alert_before_the_disk_is_full(tmp_path, values, a
 @pytest.mark.parametrize(
     ("left_h", "lifetime_h", "fires"), [(159, 160, False), (20, 160, True), (300, None, True)]
 )
-def test_a_certificates_alert_scales_with_its_lifetime(tmp_path, left_h, lifetime_h, fires):
+def test_certificate_expiry_alert_threshold_scales_with_the_certificates_lifetime(
+    tmp_path, left_h, lifetime_h, fires
+):
     """An older node, and a signing key, report no lifetime."""
     values = {}
     for kind in ("peer", "listener"):

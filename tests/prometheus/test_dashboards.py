@@ -34,7 +34,7 @@ def backup(enabled, gaps=0):
         (backup(1, gaps=2), "Backup state", "has a problem"),
     ],
 )
-def test_panel_shows_the_expected_text_and_unknown_when_scrapes_are_refused(
+def test_panels_show_the_backup_state_and_say_unknown_when_scrapes_fail(
     tmp_path, series, title, text
 ):
     (panel,) = (panel for panel in PANELS if panel["title"] == title)

@@ -29,7 +29,9 @@ def test_commands_options_and_python_names_of_the_last_release_still_exist(
 
 
 @only_the_last_release
-def test_output_of_every_command_is_compared_with_the_last_release(released: Program) -> None:
+def test_every_command_with_an_output_option_is_covered_by_a_compatibility_test(
+    released: Program,
+) -> None:
     """By test_last_release.py, on a cluster."""
     elsewhere = {
         "cluster recover",  # needs a lost majority: system/cluster/members/test_recover.py

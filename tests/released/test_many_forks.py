@@ -16,7 +16,7 @@ pytestmark = pytest.mark.system
 STOPS = next(release for release in RELEASES if release.level == 6)
 
 
-def test_upgrade_applies_the_fork_that_crashed_old_nodes_at_the_hard_link_limit(
+def test_fork_that_crashed_old_nodes_at_the_hard_link_limit_completes_after_the_upgrade(
     pytestconfig, tmp_path
 ):
     with MixedDemo(tmp_path / "demo", provide(STOPS, pytestconfig.cache.mkdir("released"))) as demo:

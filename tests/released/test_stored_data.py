@@ -167,7 +167,9 @@ def test_single_sign_on_user_can_still_sign_in_and_keeps_her_label(site):
 
 
 @since(16)
-def test_first_push_still_sets_an_undecided_object_format(site, tmp_path):
+def test_repository_without_an_object_format_accepts_a_sha256_push_after_the_upgrade(
+    site, tmp_path
+):
     with site.client("n1") as client:
         client.repositories.fork(stored.UNDECIDED, "later/undecided")
     copy = clone(site.url("n1", stored.SHA256), tmp_path / "copy")
@@ -188,7 +190,7 @@ def test_repository_purge_interrupted_under_the_old_release_finishes_after_the_u
 
 
 @since(17)
-def test_the_audit_still_finds_changes_by_their_token(site):
+def test_audit_search_by_token_finds_the_changes_made_before_the_upgrade(site):
     creator = site.manifest["creator"]
     assert len(creator["changes"]) > 1
     with site.client("n3") as client:

@@ -16,7 +16,7 @@ REGRESSIONS: dict[int, str] = {
     107: "an answer that leaves while an earlier process's torn file is still in the folder",
     136: "commits what was not compared (S2): the seed that found that mutant",
     575: "a move of a quiet group, torn by a full disk: the next start removed segments that still "
-    "held acknowledged entries (test_torn_copy_of_an_idle_groups_entries_loses_no_entry)",
+    "held acknowledged entries (test_all_entries_survive_a_torn_write_while_compaction_moves_them_to_a_new_segment)",
     20261124001006: "a learner without anything became a voter: it was few entries behind, and a "
     "whole state (test_learner_that_needs_a_snapshot_is_not_promoted)",
     20261124012027: "a request that a fault had planned came after the end, and was open when all "
@@ -33,12 +33,12 @@ REGRESSIONS: dict[int, str] = {
     "when it was named: the simulator's own fault, whose state was not durable once opened",
     880141630145: "a leader dated entries by its own clock alone, which was ahead: the only voter "
     "that it had heard was demoted "
-    "(test_leader_that_knows_no_current_voters_clock_uses_former_voters_clocks)",
+    "(test_leader_clock_jump_does_not_move_log_time_when_the_only_other_voter_was_never_heard)",
     453327890061: "a leader that had stood still heard first of the term after its own, whose "
     "leader lacked what a later one had committed: it may remove that (the simulator's own rule)",
     1799158160786: "a reverted leader's uncommitted entries hid that it had forgotten later ones, "
     "so it neither stopped nor caught up "
-    "(test_a_longer_log_of_an_older_term_does_not_hide_a_forgotten_entry)",
+    "(test_reverted_replica_that_lost_a_committed_entry_stops_although_its_log_is_longer)",
     953321182892: "a restart that an earlier repair had planned brought back the sound replica "
     "that the last resort's scene keeps down: the simulator's own fault",
     239: "compaction and a leader that begins to probe again",

@@ -188,7 +188,7 @@ def test_mutant_that_raises_name_error_is_an_error_and_not_a_catch(
         hunt("typo", first=1, seeds=1, processes=1)
 
 
-def test_failure_that_also_occurs_without_the_mutant_is_not_a_catch(
+def test_mutation_run_raises_an_error_if_the_schedule_also_fails_without_the_mutant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(

@@ -187,7 +187,7 @@ def test_ci_ends_with_the_seconds_of_each_folder_and_file(start, tmp_path):
     ]
 
 
-def test_cpu_time_includes_an_orphan_before_and_after_it_is_killed():
+def test_ci_cpu_clock_counts_an_orphaned_process_before_and_after_it_is_killed():
     try:
         clock = start_cpu_clock()
     except OSError as error:

@@ -68,7 +68,7 @@ def collected(suites, options=""):
     return set(re.findall(r"(?m)^tests/(.*::.*)", done.stdout))
 
 
-def test_make_selects_a_suite_that_is_named_like_a_directory():
+def test_deploy_suite_selects_only_its_own_tests_although_a_directory_has_the_same_name():
     assert {test.startswith(tuple(SUITES["deploy"])) for test in collected("deploy")} == {True}
 
 
@@ -77,7 +77,7 @@ def test_after_first_option_omits_the_tests_that_make_test_already_ran():
     assert "test_fresh_schedules" in omitted
 
 
-def test_a_broken_or_skipped_file_fails_and_hides_no_other_failure(tmp_path):
+def test_ci_lists_unimportable_skipped_and_failing_test_files_all_as_failures(tmp_path):
     (tmp_path / "tests/simulation").mkdir(parents=True)
     shutil.copy(ROOT / "tests/conftest.py", tmp_path / "tests")
     files = {

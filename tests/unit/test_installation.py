@@ -119,7 +119,7 @@ def test_second_install_repairs_a_half_finished_one_and_reports_what_is_missing(
     assert "will show Markdown as plain text" in done.stderr
 
 
-def test_without_its_parser_markdown_stays_text(tmp_path, monkeypatch):
+def test_markdown_is_not_rendered_if_the_cmarkgfm_library_is_unusable(tmp_path, monkeypatch):
     (tmp_path / "cmarkgfm.py").touch()
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     assert unsafe_html("*a*", 60, 100) is None
@@ -197,7 +197,9 @@ print(object_id(3, b"").hex())
 
 
 @pytest.mark.parametrize("kind", ["missing", "empty", "DER"])
-def test_libgit2_works_with_unusable_cas_and_other_code_still_sees_them(tmp_path, kind):
+def test_libgit2_works_with_an_unusable_ssl_cert_file_and_leaves_that_setting_in_place(
+    tmp_path, kind
+):
     cas = tmp_path / "cas"
     if kind == "empty":
         cas.touch()

@@ -44,7 +44,7 @@ def test_each_mutant_removes_one_check():
     }
 
 
-def test_cached_killed_mutant_result_is_valid_only_while_the_killing_test_is_unchanged():
+def test_cached_kill_of_a_mutant_is_reused_only_while_the_test_that_killed_it_is_unchanged():
     reach = Reach([])
     reach.tests["test_a"] = {"digest": "new"}
 

@@ -37,7 +37,7 @@ def test_a_write_without_a_caller_fails_and_proposes_nothing(server, path):
     assert len(server.core.commands) == proposed
 
 
-def test_authorization_check_raises_missing_caller_for_the_nodes_own_identity(server, created):
+def test_authorizing_outside_a_user_request_raises_missing_caller(server, created):
     with pytest.raises(MissingCaller):
         server.do(server.edge.access.guard.authorize("read", created))
 

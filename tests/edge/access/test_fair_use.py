@@ -110,7 +110,7 @@ async def test_another_user_gets_a_thread_while_one_users_calls_block_all_of_the
     threads.close(wait=True)
 
 
-def test_no_user_waits_for_the_checks_of_another_users_changes():
+def test_each_user_has_a_separate_lock_for_change_checks():
     walks = PerCallerSlots(asyncio.Lock)
     with counted_as("flood"):
         of_flood = walks.for_caller()

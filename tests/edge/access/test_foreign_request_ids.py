@@ -126,7 +126,9 @@ def test_one_of_two_racing_requests_with_the_same_id_is_refused(
 
 @pytest.mark.usefixtures("other")
 @pytest.mark.parametrize("call", ["create", "fork", "rename"])
-def test_the_check_of_a_new_request_looks_up_few_ids(client, monkeypatch, call):
+def test_request_id_reuse_check_of_a_create_or_fork_looks_up_at_most_20_ids(
+    client, monkeypatch, call
+):
     """In a large state, each id costs the checksum of another range of rows."""
     ids, look_up = [], stored_results.stored_results
 

@@ -161,7 +161,9 @@ def test_invalid_hidden_ref_prefix_is_a_configuration_error(prefix: str) -> None
         GitSection(hidden_refs=(prefix,))
 
 
-def test_a_branch_name_does_not_reveal_a_hidden_commit(server, secret, work, path, monkeypatch):
+def test_branch_named_after_a_commit_id_gives_a_warning_only_if_that_commit_is_visible(
+    server, secret, work, path, monkeypatch
+):
     def warns(oid):
         return "another commit" in work.git("push", server.url(path), f"main:{oid}").stderr
 

@@ -83,7 +83,7 @@ def test_a_key_is_the_same_wherever_its_line_was_wrapped(tmp_path, kind):
         'expiry-time="20300101"\t',
     ],
 )
-def test_the_restrictions_of_authorized_keys_are_never_dropped(files, options):
+def test_key_line_with_authorized_keys_options_is_refused(files, options):
     for before in ("", f"{files['line']}\n"):
         with pytest.raises(ValueError, match="has options of authorized_keys"):
             openssh_line(before + options + files["line"])

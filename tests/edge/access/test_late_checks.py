@@ -31,7 +31,7 @@ def in_loop(node, function, *arguments):
     return node.do(call())
 
 
-def test_no_cookie_or_transfer_token_is_made_without_a_credential(api, node, team):
+def test_anonymous_caller_is_refused_a_session_cookie_and_an_lfs_token(api, node, team):
     resource = Resource(f"{team}/app", create(api, f"{team}/app"))
     with pytest.raises(PermissionDenied):
         node.do(node.edge.access.cookies.sealed(ANONYMOUS))

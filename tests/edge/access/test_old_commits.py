@@ -197,7 +197,7 @@ def test_old_commits_are_readable_only_since_the_user_last_gained_access(api, cl
     assert [app.api_gives_secret(user.token) for user in (member, neighbour)] == [True, False]
 
 
-def test_refusal_by_id_walks_history_in_short_jobs_and_a_read_by_path_needs_no_walk(
+def test_reading_a_dropped_blob_by_id_walks_history_in_short_jobs_and_a_path_read_does_not(
     api, app, monkeypatch
 ):
     app.take_back()

@@ -268,7 +268,9 @@ def test_callback_login_at_a_former_path_is_checked_against_the_current_path(
 
 
 @needs_openssh
-def test_ssh_serves_reads_and_refuses_writes(api, work, key, old, new):
+def test_ssh_at_a_former_path_serves_reads_and_refuses_writes_with_the_new_url(
+    api, work, key, old, new
+):
     address = api.under_test.edge.config.listen.ssh
     work.git("remote", "add", "origin", f"ssh://git@{address}/{old}")
 
@@ -316,7 +318,9 @@ def test_push_by_a_non_reader_to_a_former_path_reveals_and_creates_nothing(
 
 
 @pytest.mark.parametrize("name", ["app", "it's $(a)+é"])
-def test_the_advised_command_changes_only_a_remote_with_the_former_path(api, tmp_path, team, name):
+def test_suggested_set_url_command_changes_a_remote_only_if_it_uses_the_former_path(
+    api, tmp_path, team, name
+):
     old, new, work = f"{team}/{name}", f"{team}/b/{name}", WorkTree(tmp_path / "own")
     create(api, old)
     rename(api, old, new)

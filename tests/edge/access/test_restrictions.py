@@ -168,7 +168,7 @@ def test_admin_who_loses_access_by_undeleting_a_repository_can_retry_the_undelet
     assert run(*command, token=lead.token) == run(*command, token=lead.token) != ""
 
 
-def test_a_failed_push_that_created_its_repository_does_not_say_that_nothing_was_changed(
+def test_push_that_fails_after_creating_its_repository_does_not_claim_nothing_was_changed(
     api, client, app, member, monkeypatch
 ):
     client.repositories.delete(app)
@@ -217,7 +217,7 @@ def test_unrestricted_fork_or_push_takes_two_log_entries_and_gives_no_warning(ap
 
 
 @pytest.mark.parametrize("action", ["read", "write"])
-def test_request_authorized_before_a_fork_completes_is_checked_again(
+def test_access_granted_on_a_path_is_denied_once_a_restricted_fork_appears_there(
     api, client, app, member, action
 ):
     server, path = api.under_test, f"{app}2"

@@ -56,7 +56,7 @@ def test_another_caller_cannot_get_the_stored_result_of_a_request_id(api, team, 
     assert reading(api, f"{team}-secret", user.token) == "NOT_FOUND"
 
 
-def test_another_caller_gets_no_report_of_a_push_and_no_id_of_a_token(api, team):
+def test_push_or_token_creation_that_reuses_another_users_request_id_is_refused(api, team):
     first, second = (add_user(api, "write", f"{team}/") for _ in range(2))
     path, request_id = f"{team}/app", new_id()
     report = push(api, path, request_id, first.token)

@@ -75,7 +75,7 @@ def signed(platform, header, **claims):
     return (start + b"." + base64url_encode(platform.key.sign(start))).decode()
 
 
-def test_ed25519_is_a_name_of_eddsa(api, team, app):
+def test_jwt_with_alg_ed25519_is_accepted_as_eddsa(api, team, app):
     assert reading(api, app, signed(Platform(api, team), {"alg": "Ed25519"})) == "OK"
 
 
@@ -215,7 +215,9 @@ def test_token_of_another_cluster_or_of_a_rotated_key_is_refused(api, app, tmp_p
     assert reading(api, app, own) == "UNAUTHENTICATED"
 
 
-def test_one_call_forks_and_answers_with_url_and_token(api, team, app, work):
+def test_fork_with_the_mint_option_returns_a_url_and_a_token_for_the_fork_only(
+    api, team, app, work
+):
     request = repository_pb2.ForkRepositoryRequest(
         path=app, new_path=f"{team}/a fork", mint={"write": True, "as_name": "agent\n"}
     )

@@ -62,7 +62,9 @@ def published(api):
         return pool.request("GET", f"http://{api.under_test.address}{LOGIN_PATH}").json()
 
 
-def test_the_manual_gives_each_group_its_rights(api, endpoint, provider, work):
+def test_manuals_sso_setup_lets_developers_push_and_support_read_and_refuses_other_groups(
+    api, endpoint, provider, work
+):
     url, developer = api.under_test.url, id_token(provider, "dev")
     work.commit("first")
     work.git("push", url("team/app", developer), "main")
@@ -89,7 +91,7 @@ def test_a_removed_person_loses_access_when_the_token_expires(api, endpoint, pro
         caller(endpoint, tokens["id_token"])
 
 
-def test_each_change_keeps_the_escaped_user_label_that_it_was_made_with(
+def test_ref_log_audit_and_events_show_the_escaped_email_of_the_token_behind_each_push(
     api, client, endpoint, provider, run, work
 ):
     path, odd = "team/names", '<i>Zoë")\n\x1b[2J\u202e' + "x" * 500

@@ -71,7 +71,7 @@ def test_no_token_reaches_the_log_or_the_state(api):
     assert subprocess.run(search, input=secret, check=False).returncode == 1
 
 
-def test_retry_never_returns_a_token_that_does_not_work(api):
+def test_retried_add_user_reports_already_applied_instead_of_returning_an_invalid_token(api):
     same = {"user": unique("user"), "request_id": str(new_request_uuid())}
     made = call(api, "AddUser", **same)
     refused = api.refused(api.users.AddUser, user_pb2.AddUserRequest(**same))
@@ -135,7 +135,7 @@ def test_node_without_a_majority_accepts_known_tokens_for_a_limited_time(api, mo
     eventually(lambda: outcomes() == ["OK", "OK", "UNAUTHENTICATED"], what="the majority is heard")
 
 
-def test_a_token_that_equals_a_login_name_does_not_capture_other_users(api):
+def test_basic_auth_picks_the_real_user_although_another_registered_git_as_a_token(api):
     user, other = add_user(api, "read"), add_user(api)
     for text in ("git", ""):
         call(api, "CreateToken", other.token, user=other.user, token={"sha256": token_digest(text)})

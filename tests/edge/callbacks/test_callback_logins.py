@@ -63,7 +63,9 @@ def test_callback_user_gets_only_the_callbacks_rights_not_a_local_namesakes(
             guest.users.add("mallory")
 
 
-def test_callback_user_can_call_over_http_only_with_a_small_first_message(api, forge, app):
+def test_http_api_call_with_a_callback_login_is_refused_if_its_body_exceeds_256_kib(
+    api, forge, app
+):
     def post(name, body):
         headers = {"Authorization": "Bearer w", "Quorepo-Bytes": "text"}
         url = f"http://{api.under_test.address}/quorepo.v1.{name}"

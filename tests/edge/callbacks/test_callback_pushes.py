@@ -304,7 +304,9 @@ def test_failing_callback_refuses_the_push_unless_it_is_set_to_fail_open(
     assert edge.base.metrics.pushes.labels("failed")._value.get() == 0
 
 
-def test_a_full_queue_does_not_fail_open(edge, hook, push, monkeypatch):
+def test_push_is_refused_at_the_callback_concurrency_limit_even_if_set_to_fail_open(
+    edge, hook, push, monkeypatch
+):
     monkeypatch.setitem(edge.config.callbacks.__dict__, "concurrent_max", 1)
     proceed = threading.Event()
     hook.answer = lambda asked: proceed.wait(60) and YES

@@ -78,7 +78,7 @@ def test_api_command_repeated_with_one_request_id_commits_once_and_reads_the_com
     assert list(yaml.safe_load_all(run("api", "Diff", asked, "-o", "yaml").stdout)) == lines
 
 
-def test_a_batch_with_a_failed_item_is_no_success(run, client, pushed):
+def test_batch_with_a_failed_item_prints_each_result_and_exits_with_7(run, client, pushed):
     oid = client.refs.get(pushed, "refs/heads/main").oid
 
     def batch(*repositories):

@@ -73,7 +73,9 @@ async def test_an_agent_reads_forks_merges_and_undoes(client, endpoint, team, tm
         assert [row["oid"] for row in (await call("list_refs"))["items"]] == [first["commit"]]
 
 
-async def test_an_agent_handles_modes_long_lines_and_conflicts(client, endpoint, team, tmp_path):
+async def test_mcp_tools_handle_file_modes_long_lines_and_merge_conflicts(
+    client, endpoint, team, tmp_path
+):
     app = f"{team}/app"
     client.repositories.create(app, default_branch="main")
     async with connect(endpoint, tmp_path) as agent:
@@ -325,7 +327,7 @@ class TestDuringAnUpgrade:
         with starting_at(12), serving_api(tmp_path / "data") as api:
             yield api
 
-    async def test_log_follows_a_rename_from_level_13(self, api, client, app):
+    async def test_log_tool_follows_a_renamed_file_at_cluster_level_13(self, api, client, app):
         async with in_process(client) as agent:
             call = caller(agent, app)
             await call("commit", branch="main", message="Move", files={"big": None, "new": BIG})
@@ -333,7 +335,9 @@ class TestDuringAnUpgrade:
             raise_level(api.under_test)
             assert len((await call("log", paths="new", follow=True))["items"]) == 2
 
-    async def test_an_ambiguous_patch_is_refused_from_level_13(self, api, client, app):
+    async def test_apply_patch_tool_refuses_an_ambiguous_patch_at_cluster_level_13(
+        self, api, client, app
+    ):
         patch = {"message": "M", "patch": "--- a/dos\n+++ b/dos\n@@ -2,2 +2 @@\n a\r\n-b\r"}
         async with in_process(client) as agent:
             call = caller(agent, app)

@@ -191,7 +191,7 @@ def test_undelete_of_an_ambiguous_path_fails_and_lists_the_repository_ids(
     assert run("repo", "undelete", ids[0]).stdout == f"{path} is back\n"
 
 
-def test_words_in_an_error_do_not_choose_the_exit_code(run, path, commits):
+def test_missing_file_exits_with_1_even_if_its_name_reads_like_another_error(run, path, commits):
     missing = run("file", "get", path, "nothing was tried")
     assert "nothing was tried" in missing.stderr
     assert missing.exit_code == 1

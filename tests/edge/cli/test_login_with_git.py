@@ -109,7 +109,9 @@ def test_push_succeeds_if_its_token_expires_during_an_lfs_upload(sso, tmp_path, 
     assert len(sso.issued) == 2
 
 
-def test_refusals_cause_no_retry_loop_and_no_logout(sso, tmp_path):
+def test_user_removed_from_the_group_is_refused_without_a_retry_loop_and_stays_logged_in(
+    sso, tmp_path
+):
     assert sso.log_in().exit_code == 0
     work = LfsTree(tmp_path / "work", environment=programs(sso))
     work.commit("first", {"a.bin": "large"})
@@ -167,7 +169,7 @@ def test_refused_login_shows_the_tokens_claims_but_not_the_token(sso):
     assert not any(part in said for part in sso.issued[0].split("."))
 
 
-def test_a_gitlab_group_admits_people_and_never_jobs(sso, client, endpoint):
+def test_gitlab_group_binding_accepts_user_logins_and_refuses_ci_job_tokens(sso, client, endpoint):
     def warnings(client_id="app"):
         added = client.access.add_oidc_issuer(sso.name, sso.url, client_id=client_id, replace=True)
         return added.change.warnings

@@ -143,7 +143,9 @@ def test_exist_ok_succeeds_only_if_the_existing_settings_are_equal(
     assert existing.UNCHANGED in lost.stdout + lost.stderr
 
 
-def test_concurrent_requests_add_one_webhook(client, team, url):
+def test_concurrent_adds_of_one_unique_webhook_create_it_once_and_refuse_the_rest(
+    client, team, url
+):
     with ThreadPoolExecutor(4) as pool:
         options = {"secret": "s" * 20, "unique": True}
         calls = [pool.submit(client.webhooks.add, f"{team}/", url, **options) for _ in range(4)]

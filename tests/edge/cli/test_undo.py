@@ -211,7 +211,9 @@ def test_restore_with_an_invalid_time_or_ref_name_is_refused(repo, oids, run):
     assert repo.log()[0].revision == Revision(1, 2)
 
 
-def test_a_restore_does_what_its_plan_said_or_fails(repo, oids, run, monkeypatch):
+def test_ref_restore_fails_only_if_a_planned_ref_changes_during_the_confirmation_prompt(
+    repo, oids, run, monkeypatch
+):
     line = f"ref restore {repo.path} main --at before:{repo.set(MAIN, oids[0])}"
     monkeypatch.setattr(ref_undo, "confirm", lambda *_, **__: repo.set(MAIN, oids[1]))
     assert "changed since the plan" in run(line, 1)

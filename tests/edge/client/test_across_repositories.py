@@ -271,7 +271,7 @@ def test_a_source_that_may_not_be_read_looks_missing(api, client, source, target
     assert refusals[0] == refusals[1]
 
 
-def test_the_right_to_read_is_checked_again_before_the_proposal(
+def test_fetch_fails_if_read_access_to_the_source_is_revoked_during_the_callback(
     api, client, source, target, monkeypatch
 ):
     monkeypatch.setattr(type(api.under_test.edge.access.guard), "_review", lambda *_: None)
@@ -435,7 +435,7 @@ def test_a_refusal_by_a_rule_or_a_token_copies_no_lfs_file(api, client, work, pa
     assert client.blobs.file(path, "art.bin", "some", lfs=True).data == b"art"
 
 
-def test_the_advice_of_the_merge_command_can_be_followed(
+def test_failed_merge_command_suggests_the_missing_option_or_merging_in_a_clone(
     api, endpoint, source, target, path, work, tmp_path
 ):
     def merge(*more):

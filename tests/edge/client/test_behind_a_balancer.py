@@ -162,7 +162,9 @@ def test_a_drained_node_ends_keep_alive_and_takes_pushes_during_its_delay(
     assert "drained" in work.git("push", node.url(path), "main:late", check=False).stderr
 
 
-def test_only_a_long_time_without_a_leader_ends_keep_alive_and_watches(first, node, monkeypatch):
+def test_node_ends_keep_alive_and_watches_after_a_long_leader_loss_but_not_a_short_one(
+    first, node, monkeypatch
+):
     monkeypatch.setattr(readiness, "_ELECTION_S", PATIENCE_S)
     monkeypatch.setattr(readiness, "_CUT_OFF_S", PATIENCE_S)
     watch = first.events.Watch(event_pb2.WatchRequest(), metadata=LOGIN, timeout=60)
@@ -181,7 +183,9 @@ def test_only_a_long_time_without_a_leader_ends_keep_alive_and_watches(first, no
     assert watch.code() == grpc.StatusCode.UNAVAILABLE
 
 
-def test_a_watch_outlasts_the_goaway(node, balancer, path, monkeypatch):
+def test_open_watch_still_gets_events_after_a_draining_node_sends_goaway(
+    node, balancer, path, monkeypatch
+):
     monkeypatch.setattr(grpc_server, "_GOAWAY_S_FIRST", 0)
     with grpc.insecure_channel(balancer.address) as channel:
         watch = event_pb2_grpc.EventServiceStub(channel).Watch(

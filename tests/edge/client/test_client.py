@@ -38,7 +38,7 @@ def test_the_examples_of_the_documentation_run(
     run_examples(ROOT / "docs/client.md")
 
 
-def test_the_synchronous_client_is_made_from_the_asynchronous_one() -> None:
+def test_synchronous_client_code_generated_from_the_asynchronous_one_is_up_to_date() -> None:
     stale = [
         path.name
         for path, content in generated()

@@ -60,7 +60,7 @@ def test_bundle_import_and_export_round_trip_the_refs(
     assert b"\n-" in part[:200]
 
 
-async def test_a_bundle_that_can_not_be_read_is_an_error_of_the_caller(
+async def test_import_of_a_missing_bundle_file_raises_file_not_found_without_retrying(
     client: quorepo.Client, endpoint: str, path: str, tmp_path: Path
 ) -> None:
     """It was taken for one of the network, and repeated for an hour."""

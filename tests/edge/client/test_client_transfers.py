@@ -78,7 +78,7 @@ def pieces(data: bytes, size: int) -> Iterator[bytes]:
         yield data[start : start + size]
 
 
-def test_real_objects_are_pushed_and_fetched(
+def test_pack_pushed_with_receive_pack_is_fetched_intact_with_upload_pack(
     api: Api, client: quorepo.Client, path: str, work: WorkTree, tmp_path: Path
 ) -> None:
     assert b"report-status" in client.transfers.receive_pack_refs(path)

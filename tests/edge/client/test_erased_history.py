@@ -153,9 +153,7 @@ def test_retried_purge_by_path_spares_a_later_repository_at_that_path(client):
 
 
 @pytest.mark.usefixtures("tag")
-def test_purge_lists_forks_and_repositories_with_the_same_commits_but_a_retry_only_forks(
-    api, client, work
-):
+def test_purge_lists_forks_and_unforked_copies_but_its_retry_lists_only_forks(api, client, work):
     work.git("push", api.under_test.url("team/copy"), "main")
     client.repositories.fork(APP, "team/fork")
     client.repositories.delete(APP)

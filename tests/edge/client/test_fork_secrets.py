@@ -161,7 +161,7 @@ def test_unreached_trees_and_files_answer_as_missing_ones(client, source, fork):
     assert client.blobs.get(fork, source.oid(f"{source.old}:README")).data == b"old\n"
 
 
-def test_a_forged_page_token_names_no_unreached_commit(api, source, fork):
+def test_page_token_forged_to_name_an_unreachable_commit_gets_not_found(api, source, fork):
     request = commit_pb2.ListCommitsRequest(repository=fork, page_size=1)
     token = base64.urlsafe_b64decode(api.call(api.commits.ListCommits, request).next_page_token)
     forged = token.replace(source.oid("main").encode(), source.secret.encode())
@@ -299,7 +299,9 @@ def test_fetch_ref_splits_a_long_reachability_walk_into_short_jobs(
     assert client.blobs.file(path, "key", "new").data == b"SECRET\n"
 
 
-def test_a_pusher_who_has_the_commit_may_push_it(api, client, source, fork):
+def test_unreachable_commit_becomes_readable_in_a_fork_once_a_client_pushes_it(
+    api, client, source, fork
+):
     assert found(client, fork, source.secret, source.parent) == ["", ""]
     source.work.git("-c", "push.negotiate=true", "push", api.under_test.url(fork), "gone")
     assert found(client, fork, source.secret, source.parent) == [source.secret, source.parent]
@@ -325,7 +327,9 @@ def test_fetch_negotiation_acknowledges_no_commit_that_the_forks_refs_never_reac
     assert common(fork).split() == [source.old]
 
 
-def test_fsck_names_no_unreached_object(client, source, fork):
+def test_fsck_reports_a_bad_unreferenced_commit_in_the_source_but_not_in_a_new_fork(
+    client, source, fork
+):
     who = "A <a@example.org> 1 +1"  # pushes accept a bad zone, and fsck reports it
     text = f"tree {source.oid('main^{tree}')}\nauthor {who}\ncommitter {who}\n\nm\n"
     oid, pack = whole(COMMIT, text.encode())
@@ -336,7 +340,9 @@ def test_fsck_names_no_unreached_object(client, source, fork):
     assert not client.repositories.fsck(f"{fork}-again").problems
 
 
-def test_a_prune_and_a_new_push_leave_no_stale_answer(api, client, source, fork):
+def test_commit_is_not_found_after_a_prune_and_is_found_again_after_a_new_push(
+    api, client, source, fork
+):
     url = api.under_test.url(fork)
     source.work.git("push", "--quiet", url, "gone")
     assert found(client, fork, source.parent) == [source.parent]

@@ -142,7 +142,9 @@ def test_to_ref_advances_an_existing_branch_but_not_a_tag(client, path, write, r
     assert refs()["refs/heads/topic"] == made
 
 
-def test_the_conflict_of_a_fork_is_resolved_into_a_ref(api, client, path, write, refs, tmp_path):
+def test_merge_from_a_fork_with_resolved_conflicts_is_written_only_to_to_ref(
+    api, client, path, write, refs, tmp_path
+):
     fork, calls = f"{path}-fork", client.operations
     client.repositories.fork(path, fork)
     actions = [FileAction("write", name, b"fork\n") for name in ("file", "ours", "new")]

@@ -96,7 +96,7 @@ def stored(api, repository_id):
         ("refs/tags/*", ["tags/v1"], "main"),
     ],
 )
-def test_the_patterns_choose_refs_and_head(
+def test_fork_copies_only_refs_matching_its_patterns_and_prefers_a_copied_branch_as_head(
     client, source, path, monkeypatch, separate, only, taken, head
 ):
     monkeypatch.setattr(chosen_refs, "_BATCH_REFS", 2)
@@ -200,7 +200,9 @@ def test_separate_fork_can_span_several_log_entries(api, client, source, path, m
 
 
 @both
-def test_a_private_source_does_not_become_public(api, client, source, team, separate):
+def test_forking_a_private_repository_into_a_publicly_readable_folder_is_refused(
+    api, client, source, team, separate
+):
     user = add_user(api, "read", SOURCE)
     grant(api, user.user, "write", f"{team}/")
     grant(api, "@anyone", "read", f"{team}/")

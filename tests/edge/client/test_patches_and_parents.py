@@ -158,7 +158,9 @@ def test_commit_gets_the_given_parents_and_invalid_parents_are_refused(client, a
         commit("new", ["1" * 40], "b")
 
 
-def test_a_submodule_gets_a_new_commit(api, client, app, work, tmp_path):
+def test_commit_files_updates_a_submodule_and_refuses_an_invalid_commit_id(
+    api, client, app, work, tmp_path
+):
     def commit(kind, oid):
         action = FileAction(kind, "lib", oid.encode(), 0o160000)
         client.operations.commit_files(app, "main", [action], **BY_ANN)

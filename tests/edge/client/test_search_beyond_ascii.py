@@ -50,7 +50,7 @@ def test_files_are_searched_as_by_git_grep(work, client, pattern, options):
 
 
 @pytest.mark.parametrize("regular_expression", [False, True])
-def test_a_column_counts_bytes(client, regular_expression):
+def test_search_match_column_is_counted_in_bytes_not_characters(client, regular_expression):
     for pattern, columns in (("МИР", [15]), ("über", [1, 3])):
         found = client.commits.search(
             PATH, pattern, ignore_case=True, regular_expression=regular_expression

@@ -76,7 +76,9 @@ async def test_stats_generic_call_and_asyncio_listing_carry_the_merge_base_warni
     assert warnings == [warning]
 
 
-def test_the_command_prints_gits_diff_and_warns(crossed, work, endpoint, tmp_path):
+def test_cli_diff_with_several_merge_bases_matches_git_and_prints_a_warning(
+    crossed, work, endpoint, tmp_path
+):
     run = runner(tmp_path, endpoint)
     shown = run("diff", crossed, "main", "topic", "--merge-base")
     assert shown.exit_code == 0

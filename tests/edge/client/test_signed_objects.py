@@ -68,7 +68,9 @@ def signer(
     return Signer(work, path, api.under_test.url(path))
 
 
-def test_a_commit_is_verified(client: quorepo.Client, signer: Signer) -> None:
+def test_signed_bytes_of_a_commit_pass_signature_verification(
+    client: quorepo.Client, signer: Signer
+) -> None:
     signed = client.commits.signed_bytes(signer.path)
     assert signed.oid == signer.work.head()
     assert signer.verifies(signed)
@@ -124,7 +126,9 @@ def test_nested_and_blob_tags_are_read_and_lightweight_tags_are_refused(
             read(path, "v2")
 
 
-def test_odd_tags_are_read(client: quorepo.Client, signer: Signer) -> None:
+def test_tags_with_no_tagger_no_message_or_a_huge_message_can_be_read(
+    client: quorepo.Client, signer: Signer
+) -> None:
     tags, path = client.tags, signer.path
     start = f"object {signer.work.head()}\ntype commit\ntag odd\n"
     assert tags.get(path, signer.store("tag", f"{start}\ntagger in the text\n")).tagger is None

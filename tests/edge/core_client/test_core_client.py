@@ -149,7 +149,7 @@ async def propose(socket_path: Path, *script: Any, timeout_s: float = 0.6) -> tu
             await client.close()
 
 
-async def test_an_applied_command_gives_its_result(socket_path: Path) -> None:
+async def test_proposal_returns_the_result_of_the_applied_command(socket_path: Path) -> None:
     _core, result = await propose(socket_path, APPLIED)
     assert result.path.repository_id == "b"
 

@@ -127,7 +127,7 @@ def test_the_bundle_is_valid_for_git(
     assert heads[1] == "refs/heads/base-1"
 
 
-def test_all_bytes_of_a_bundle_count_for_its_repository(
+def test_bundle_download_adds_its_full_size_to_the_repositorys_sent_bytes(
     server: EdgeUnderTest, pushed: WorkTree
 ) -> None:
     async def sent() -> int:

@@ -20,7 +20,7 @@ def ends_of(repository: Path) -> set[str]:
 
 @pytest.mark.parametrize("version", [0, 2])
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_deepening_takes_no_commit_away(
+def test_fetch_deepen_keeps_all_commits_of_a_shallow_clone_and_adds_their_ancestors(
     server: EdgeUnderTest, path: str, tmp_path: Path, seed: int, version: int
 ) -> None:
     """git's own server ended histories in the middle of what the client had, up to 2.53."""

@@ -277,7 +277,7 @@ async def send(sink: Sink, request: FetchRequest, answer: ResponsePack, before: 
     "size", [1, 65515, 65516, 4 * 65515 - 9, 4 * 65515 + 1, 700_001, 9_000_007]
 )
 @pytest.mark.parametrize("quick", [(True,), (False,), (True, True, False)])
-def test_frames_carry_every_byte_in_order(
+def test_pack_is_sent_complete_and_in_order_with_or_without_side_band(
     tmp_path: Path, side_band: int, size: int, sealed: bool, quick: Sequence[bool]
 ) -> None:
     content = bytes(number * 7 % 251 for number in range(1000)) * (size // 1000 + 1)

@@ -56,7 +56,7 @@ def test_a_shallow_job_deepens_a_deleted_branch(server, work, path, tmp_path):
     ("kind", "refspec"),
     [("blob:none", "+HEAD~:topic"), ("tree:0", "+HEAD~:topic"), ("blob:none", ":topic")],
 )
-def test_a_partial_clone_gets_the_files_of_a_former_tip(
+def test_partial_clone_can_still_check_out_a_commit_that_its_remote_branch_has_lost(
     server, work, path, tmp_path, kind, refspec
 ):
     work.commit("first")

@@ -68,7 +68,7 @@ def test_git_clone_uses_sideband_all_and_server_options(
     assert git("rev-parse", "HEAD", cwd=tmp_path / "ours").stdout.strip() == pushed
 
 
-def test_git_waits_for_done_when_it_only_negotiates(
+def test_negotiate_only_fetch_gets_acks_but_no_ready_line(
     server: EdgeUnderTest, pushed: str, path: str, tmp_path: Path
 ) -> None:
     ours = tmp_path / "ours"

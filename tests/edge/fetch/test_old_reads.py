@@ -104,7 +104,9 @@ def test_nobody_is_warned_once_a_majority_is_back(server, lost, tmp_path):
     assert "Age" not in answer.headers
 
 
-def test_a_read_that_waits_is_served_once_the_node_may_serve_old_data(server, lost, monkeypatch):
+def test_read_waiting_on_a_lagging_learner_is_served_stale_once_stale_reads_are_allowed(
+    server, lost, monkeypatch
+):
     core, status, answers = server.core, server.core.status, iter([False])
 
     async def fit_at_the_second_question(*arguments, **named):

@@ -166,7 +166,7 @@ def test_a_history_that_ends_at_a_merge_can_be_deepened(pair, limit):
 
 
 @pytest.mark.parametrize("pair", [2], indirect=True)
-def test_deepening_takes_nothing_from_a_branch_that_is_not_fetched(pair):
+def test_deepening_one_branch_keeps_the_clients_commits_on_other_branches(pair):
     """The client names b1 only after its first 16 haves."""
     newer = [("b0", [3]), *(("b0", [number]) for number in range(4, 24))]
     pair.publish([("b1", []), ("b1", [0]), ("b2", [1]), ("b0", [0]), *newer])

@@ -19,7 +19,7 @@ from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.jobs import Job
 
 
-def test_small_replies_are_kept_within_their_limit() -> None:
+def test_fetch_reply_cache_evicts_the_least_recently_used_to_stay_within_its_size() -> None:
     """limits.fetch_replies_bytes_max"""
     replies = SmallReplies(10_000)
     request = FetchRequest(2, (b"x" * 20,))
@@ -41,7 +41,7 @@ def test_small_replies_are_kept_within_their_limit() -> None:
 
 
 @pytest.mark.parametrize("bytes_max", [0, 100_000])
-def test_a_node_keeps_replies_only_as_configured(
+def test_fetch_replies_are_cached_unless_fetch_replies_bytes_max_is_zero(
     work: WorkTree, tmp_path: Path, bytes_max: int
 ) -> None:
     limits = {"fetch_replies_bytes_max": bytes_max}

@@ -286,7 +286,7 @@ def conclusions(api, call):
         for name in CASES
     ],
 )
-def test_a_retry_changes_nothing_and_is_not_rejected_whatever_came_between(
+def test_retry_of_an_applied_call_stays_a_no_op_after_a_full_disk_prune_or_new_rule(
     api, client, prepare, monkeypatch, name
 ):
     path, call = prepare(name)
@@ -345,7 +345,9 @@ def test_a_retried_prune_keeps_what_was_deleted_after_its_first_attempt(
     client.operations.create_branch(path, "work", work.commit_oid)
 
 
-def test_a_retried_batch_gets_its_answers_after_its_objects_were_pruned(api, client, prepare):
+def test_retried_ref_batch_gets_its_original_results_after_its_objects_were_pruned(
+    api, client, prepare
+):
     path, call = prepare("RefService/BatchUpdateRefs")
     files = [FileAction("create", "gone", path.encode())]
     made = client.operations.commit_files(
@@ -360,7 +362,7 @@ def test_a_retried_batch_gets_its_answers_after_its_objects_were_pruned(api, cli
 
 
 @pytest.mark.parametrize("name", ["ResumeMirror", "SyncMirrors"])
-def test_retry_after_its_mirror_was_removed_is_reported_as_applied_before(
+def test_retried_mirror_call_is_reported_as_already_applied_after_the_mirror_is_removed(
     api, client, prepare, name
 ):
     path, call = prepare(f"MirrorService/{name}")
@@ -384,7 +386,9 @@ def test_retried_node_drain_returns_its_original_plan(api, prepare):
         "ClusterService/DrainNode",
     ],
 )
-def test_only_the_original_caller_gets_applied_before_after_losing_access(api, prepare, name):
+def test_retry_without_access_is_reported_as_already_applied_only_to_the_first_caller(
+    api, prepare, name
+):
     _, call = prepare(name)
     user, other = add_user(api, "admin", "/"), add_user(api)
     answer_to(api, call, user.token)
@@ -403,7 +407,7 @@ def test_retry_against_a_recreated_repository_gets_not_found(api, client, prepar
     assert api.refused(api.operations.CreateBranch, call.request).info.reason == "NOT_FOUND"
 
 
-def test_an_unlock_that_was_refused_does_not_count_as_applied(api, client, prepare):
+def test_lfs_unlock_refused_for_permission_is_refused_again_on_retry(api, client, prepare):
     path, call = prepare("LfsService/DeleteLfsLock")
     user = add_user(api, "write", path)
     for _ in range(2):

@@ -157,7 +157,7 @@ def test_a_ref_name_that_git_would_refuse_is_never_written(api: Api, name: bytes
     assert api.call(api.refs.ListRefs, ref_pb2.ListRefsRequest(repository=PATH)) == before
 
 
-def test_the_deadline_of_a_client_reaches_the_core(
+def test_read_index_timeout_is_derived_from_the_clients_deadline(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     core = api.under_test.core

@@ -160,7 +160,7 @@ def test_commit_is_applied_once_after_losing_twenty_races_for_its_branch(
     assert subjects(api, pushed, work).count("late") == 1
 
 
-def test_retry_continues_after_its_recorded_lost_attempts_and_commits_once(
+def test_retry_of_a_commit_that_timed_out_losing_branch_races_commits_exactly_once(
     api: Api, pushed: str, work: WorkTree, rival: Callable[..., list[bytes]]
 ) -> None:
     request_id = uuid.uuid4()
@@ -183,7 +183,7 @@ def test_retry_continues_after_its_recorded_lost_attempts_and_commits_once(
     assert subjects(api, pushed, work).count("late") == 1
 
 
-def test_retry_after_lost_races_and_repository_deletion_gets_applied_before(
+def test_retry_of_a_contended_commit_reports_already_applied_after_repository_deletion(
     api: Api, pushed: str, rival: Callable[..., list[bytes]]
 ) -> None:
     request_id = uuid.uuid4()

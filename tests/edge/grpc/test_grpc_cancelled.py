@@ -89,7 +89,7 @@ def test_a_stream_whose_client_leaves_is_ended_and_leaves_nothing(
     assert api.under_test.edge.pools.workers.running == 0
 
 
-async def test_a_write_that_fails_because_its_client_left_is_a_cancellation() -> None:
+async def test_failure_to_send_to_a_disconnected_client_raises_cancelled_error() -> None:
     """gRPC fails the write a moment before it cancels the call."""
     context = mock.Mock(write=mock.AsyncMock(side_effect=cygrpc.ExecuteBatchError()))
     with pytest.raises(asyncio.CancelledError):

@@ -243,7 +243,9 @@ def test_an_outsider_is_refused_before_its_body_is_read(api: Api) -> None:
     assert post(api, "GetRef", MAIN, {"Content-Type": "text/plain"}).status == 415
 
 
-def test_malformed_write_is_logged_as_a_change(api: Api, caplog: Any) -> None:
+def test_malformed_write_request_gets_a_change_log_line_with_user_and_client_address(
+    api: Api, caplog: Any
+) -> None:
     caplog.set_level(logging.INFO)
     post(api, "CreateBranch", b"{")
     post(api, "CreateBranch", {}, {"Connect-Timeout-Ms": "soon"})
@@ -465,7 +467,9 @@ def test_repository_named_like_an_api_route_stays_reachable(api: Api, work: Work
     assert b"go-import" in found.body
 
 
-def test_a_node_says_which_calls_it_lacks(api: Api, tmp_path: Path) -> None:
+def test_unknown_method_or_disabled_http_api_gets_unimplemented_with_the_reason(
+    api: Api, tmp_path: Path
+) -> None:
     for name in ("TransferService/UploadPack", "RefService/getRef", "Ref/GetRef/"):
         answer = request(api.under_test, "POST", f"/quorepo.v1.{name}", b"{}", PLAIN)
         assert (answer.status, "no such call" in error_of(answer)) == (501, True)
@@ -526,7 +530,7 @@ def test_a_time_in_json_keeps_its_zone(api, client, path, form, given, zone):
     assert (time.timestamp(), time.utcoffset().total_seconds()) == (1_709_265_600, zone * 60)
 
 
-def test_only_a_read_that_fails_is_logged_at_info(api, caplog):
+def test_failed_read_is_logged_at_info_and_a_successful_one_at_debug(api, caplog):
     caplog.set_level("DEBUG", "quorepo.rpc.edge.http.http_server")
     for repository in ("a/b", "absent"):
         post(api, "GetRef", MAIN | {"repository": repository})

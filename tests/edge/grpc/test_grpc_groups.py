@@ -97,7 +97,7 @@ def test_grouped_blob_batch_has_the_same_blobs_in_fewer_messages(
     assert len(grouped) < len(single) / 2
 
 
-def test_a_diff_that_begins_with_a_large_patch_begins_with_its_header(api: Api) -> None:
+def test_grouped_diff_sends_its_header_before_a_large_first_patch(api: Api) -> None:
     """The header does not wait for a group, and every message but the last is no trailer."""
     request = diff_pb2.DiffRequest(
         repository=PATH,

@@ -252,7 +252,9 @@ def test_negative_page_size_is_refused_and_a_huge_one_is_accepted(api: Api, size
         api.call(method, request)
 
 
-def test_deadline_of_the_caller_is_passed_on(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raft_calls_get_timeouts_shorter_than_the_clients_deadline(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
     core = api.under_test.core
     given: list[float] = []
     for name in ("propose", "read_index", "replicate_pack"):

@@ -88,7 +88,9 @@ def test_listing_with_local_consistency_never_asks_the_leader(api: Api, pushed: 
     assert core.read_indexes == before
 
 
-def test_refs_are_encoded_once_for_all_revisions_that_share_them(api, pushed, monkeypatch):
+def test_listing_after_one_new_ref_reuses_the_encoding_of_most_unchanged_refs(
+    api, pushed, monkeypatch
+):
     tip = api.call(api.refs.GetRef, ref_pb2.GetRefRequest(repository=pushed, name=b"HEAD")).ref.oid
 
     def create(names):

@@ -89,7 +89,7 @@ def test_batch_of_deep_ancestry_revisions_is_refused_by_their_total_cost(
         assert all(found.oid for found in api.call(api.commits.CheckObjectsExist, request).objects)
 
 
-def test_a_name_that_is_asked_for_often_is_looked_up_once(
+def test_revision_repeated_in_one_existence_check_is_resolved_only_once(
     api: Api, pushed: str, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked_up: list[bytes] = []
@@ -175,7 +175,7 @@ def test_get_tree_entry_includes_the_file_content_only_within_the_requested_size
         (b"\xff\xfe", "NOT_FOUND"),
     ],
 )
-def test_bad_and_absent_paths_are_told_apart(
+def test_get_tree_entry_gives_different_errors_for_invalid_and_missing_paths(
     api: Api, pushed: str, inside: bytes, code: str
 ) -> None:
     request = commit_pb2.GetTreeEntryRequest(repository=pushed, commit=b"main", path=inside)

@@ -195,7 +195,9 @@ def test_recursive_tree_listing_and_last_commits_match_git(api: Api, work: WorkT
     )
 
 
-def test_blobs_are_listed_with_sizes_and_pointers(api: Api, work: WorkTree) -> None:
+def test_list_blobs_gives_sizes_and_can_be_limited_to_lfs_pointers(
+    api: Api, work: WorkTree
+) -> None:
     request = blob_pb2.ListBlobsRequest(repository=PATH, commit=b"main", page_size=2)
     blobs = pages(api, api.blobs.ListBlobs, request, "blobs")
     told = [f"{blob.size}\t{blob.path.decode()}" for blob in blobs]
@@ -520,7 +522,7 @@ def test_reads_moved_to_a_worker_process_give_the_same_results(
     monkeypatch.setattr(api.under_test.edge.pools.workers, "run", counted)
     test_logs_counts_and_ancestry_match_git(api, work)
     test_recursive_tree_listing_and_last_commits_match_git(api, work)
-    test_blobs_are_listed_with_sizes_and_pointers(api, work)
+    test_list_blobs_gives_sizes_and_can_be_limited_to_lfs_pointers(api, work)
     test_diff_matches_git(api, work)
     test_blame_matches_git(api, work)
     test_refs_can_be_filtered_by_target_or_ancestor_and_sorted_by_date(api, work)

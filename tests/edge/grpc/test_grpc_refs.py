@@ -298,7 +298,7 @@ def test_retried_update_gets_its_original_result(api: Api, pushed: str, work: Wo
     assert "refs/heads/once" not in refs_of(api.under_test.url(pushed))
 
 
-def test_unknown_outcome_has_its_own_reason_and_can_be_retried(
+def test_ref_update_with_a_lost_response_gets_outcome_unknown_and_succeeds_on_retry(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     api.under_test.core.answers_lost = 1
@@ -352,7 +352,7 @@ def test_ref_name_conflict_has_a_typed_error_detail(api: Api, pushed: str, work:
     assert detail.conflicting_name == b"refs/heads/main"
 
 
-def test_any_old_overwrites_a_ref_without_an_expected_value(
+def test_update_with_the_any_old_flag_overwrites_a_ref_without_an_expected_value(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     first = work.git("rev-parse", "HEAD~1").stdout.strip()

@@ -173,7 +173,7 @@ def test_deleted_repository_is_listed_and_can_be_undeleted(
 
 
 @pytest.mark.parametrize("gone", ["renamed", "deleted"])
-def test_retry_whose_repository_is_gone_gets_applied_before(
+def test_retry_after_a_repository_rename_or_deletion_is_reported_as_already_applied(
     api: Api, pushed: str, gone: str
 ) -> None:
     """ "Nothing happened" would be wrong; of another request for the path it is right."""
@@ -197,7 +197,7 @@ def test_retry_whose_repository_is_gone_gets_applied_before(
         assert api.call(api.repositories.UpdateRepository, request) == answer
 
 
-def test_retried_batch_item_whose_repository_is_gone_gets_applied_before(
+def test_retried_batch_item_is_reported_as_already_applied_after_repository_deletion(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
     update = ref_pb2.RefUpdate(name=b"refs/x/y", new_oid=work.head(), expected_old_oid="")

@@ -81,7 +81,7 @@ def test_releasing_tier_files_is_refused_while_deletion_is_paused(tiered, admin,
         admin.call(request)
 
 
-def test_a_wrong_path_is_refused(admin, app):
+def test_evicting_a_missing_or_invalid_repository_path_is_refused(admin, app):
     with pytest.raises(errors.NotFound):
         admin.tier.evict("absent")
     for path in ("", "../up"):
@@ -155,7 +155,7 @@ def test_an_eviction_that_reaches_no_node_has_changed_nothing(tmp_path):
     assert "nothing was changed" in failed.stderr
 
 
-def test_failed_tier_refill_says_that_the_object_store_is_already_marked_as_the_tier(
+def test_failed_tier_refill_admits_that_it_already_marked_the_store_as_the_tier(
     tiered, monkeypatch, tmp_path
 ):
     async def propose(*arguments):

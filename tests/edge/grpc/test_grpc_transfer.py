@@ -456,7 +456,9 @@ def test_a_push_that_is_being_served_is_answered_before_the_server_ends(tmp_path
             stopping.result(60)
 
 
-def test_an_unknown_outcome_fails_the_call(api: Api, path: str) -> None:
+def test_push_whose_raft_response_is_lost_is_applied_but_fails_with_outcome_unknown(
+    api: Api, path: str
+) -> None:
     api.under_test.core.answers_lost = 1
     with pytest.raises(Refused) as failure:
         push(api, path, commands(CREATE) + pack(blob_entry(BLOB)))

@@ -24,7 +24,9 @@ def test_purge_needs_either_the_id_or_the_path_of_a_deleted_repository(api, clie
     assert refusal(api) == refusal(api, repository_id=key, path=path) == "INVALID_ARGUMENT"
 
 
-def test_only_a_root_admin_is_shown_the_forks(api, client, team):
+def test_purge_lists_live_and_deleted_forks_to_a_root_admin_and_refuses_a_folder_admin(
+    api, client, team
+):
     path = client.repositories.create(f"{team}/app").path
     forks = {f"{team}-other/living": False, f"{team}-other/deleted": True}
     for fork in forks:
@@ -37,7 +39,7 @@ def test_only_a_root_admin_is_shown_the_forks(api, client, team):
     assert refusal(api, add_user(api, "admin", f"{team}/").token, path=path) == "PERMISSION_DENIED"
 
 
-def test_a_node_that_is_behind_does_not_choose_what_to_purge(api, client, path, monkeypatch):
+def test_purge_by_path_on_a_lagging_node_fails_as_unavailable(api, client, path, monkeypatch):
     client.repositories.create(path)
     client.repositories.delete(path)
     monkeypatch.setattr(api.under_test.core, "lag", GroupLag(repository_ids=["*"]))

@@ -69,7 +69,9 @@ def test_an_event_is_read_once_for_all_its_watchers(client, pushed, watch, monke
     assert max(reads.values()) <= 5  # the feed reads too, and an unrelated change ends the sharing
 
 
-def test_each_watcher_gets_what_it_would_read_alone(api, client, pushed, watch, monkeypatch):
+def test_watchers_sharing_event_reads_get_the_same_events_as_with_separate_reads(
+    api, client, pushed, watch, monkeypatch
+):
     monkeypatch.setattr(event_stream, "PAGE", 3)
     monkeypatch.setattr(event_stream, "_CHANGES_PER_MESSAGE", 10)
     reader = {"token": add_user(api, "read", pushed).token}

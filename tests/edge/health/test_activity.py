@@ -167,7 +167,9 @@ def test_a_push_that_waits_for_a_callback_is_listed_and_cancelled(
     assert quorepo("top", "--cancel", seen.id).exit_code == 1
 
 
-def test_cancelled_push_that_waits_for_a_slot_gets_the_message(api, client, work, path, start_git):
+def test_push_waiting_for_a_slot_is_told_that_an_admin_cancelled_it(
+    api, client, work, path, start_git
+):
     work.commit("first")
     with api.under_test.push_slots_held():
         push = start_git("http", "push", "URL", "main")
@@ -201,7 +203,9 @@ def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
     assert eventually(lambda: refusals(client, path))[0][1:] == ("CANCELLED_BY_ADMIN", TOLD)
 
 
-def test_push_cancelled_while_sending_its_commands_gets_the_message(api, client, path, monkeypatch):
+def test_push_still_sending_its_commands_is_told_that_an_admin_cancelled_it(
+    api, client, path, monkeypatch
+):
     feed, fed, proceed = ReceivePackParser.feed, threading.Event(), threading.Event()
     monkeypatch.setattr(ReceivePackParser, "feed", lambda *given: fed.set() or feed(*given))
 
@@ -241,7 +245,7 @@ def test_proposed_push_cannot_be_cancelled_and_the_admin_is_told(
 @pytest.mark.parametrize(
     "step", [(FetchCache, "build"), (ResponsePack, "trailer")], ids=["build", "send"]
 )
-def test_a_cancelled_clone_gets_the_message(
+def test_running_clone_is_told_that_an_admin_cancelled_it(
     api, client, work, path, start_git, monkeypatch, tmp_path, via, step
 ):
     work.commit(path, {"large": LARGE})
@@ -427,7 +431,7 @@ def test_top_refreshes_the_terminal_until_ctrl_c(api, endpoint, tmp_path):
     assert process.returncode == 0
 
 
-def test_activity_and_cancel_report_a_node_whose_older_release_lacks_the_call(api, client):
+def test_activity_and_cancel_name_a_node_that_is_too_old_to_support_them(api, client):
     """Comes last, because the node stays registered."""
     with ThreadPoolExecutor(1) as threads:
         older = grpc.server(threads)  # it knows no such call

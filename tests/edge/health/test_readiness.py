@@ -83,7 +83,7 @@ def test_failing_reads_fail_the_http_probe_but_not_the_grpc_check(server, monkey
     assert ready(server)[0] == 200
 
 
-def test_slow_node_stays_ready_only_if_it_has_served_and_no_other_node_is_better(
+def test_slow_node_passes_the_best_probe_only_if_it_served_before_and_no_peer_is_better(
     server, monkeypatch
 ):
     readiness, name = server.edge.health.readiness, server.edge.config.node.name

@@ -139,7 +139,7 @@ def test_a_wrong_token_stops_a_large_push_at_once(
     assert "Authentication failed" in refused.stderr
 
 
-def test_git_compresses_long_requests_and_sends_large_packs_in_chunks(
+def test_chunked_push_and_gzip_compressed_clone_request_from_git_both_succeed(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     for number in range(40):

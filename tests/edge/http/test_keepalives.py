@@ -69,7 +69,9 @@ def test_git_gets_the_refs_or_the_error_after_keepalives(url, work, lag, command
     assert "fatal: remote error: the link broke" in done.stderr
 
 
-def test_a_pack_follows_keepalives(url, work, lag, tmp_path, server, monkeypatch):
+def test_fetch_delayed_by_keepalives_succeeds_with_a_gzip_encoded_response(
+    url, work, lag, tmp_path, server, monkeypatch
+):
     work.commit("large", {"noise": os.urandom(2_000_000)})
     work.git("push", url, "main")
     # With fresh rights, the request for the pack is the first that waits.
@@ -122,7 +124,9 @@ class TestGitLfs:
         tree.git("config", "lfs.transfer.maxretries", "1")
         return tree
 
-    def test_a_slow_upload_succeeds_only_if_it_is_stored(self, server, tree, path, monkeypatch):
+    def test_slow_lfs_upload_fails_if_replication_fails_and_succeeds_once_replicated(
+        self, server, tree, path, monkeypatch
+    ):
         replicate, errors, copies = (
             server.core.replicate_upload,
             [Unavailable("the link broke")],

@@ -115,7 +115,7 @@ def test_a_post_of_another_content_type_is_refused(server: EdgeUnderTest, path: 
 
 
 @pytest.mark.parametrize("tail", ["info/refs?service=git-upload-pack", "info/lfs/locks"])
-def test_only_a_wrong_credential_counts_as_an_error(server, path, tail) -> None:
+def test_error_metric_counts_a_wrong_credential_but_not_a_missing_one(server, path, tail) -> None:
     def counted() -> float:
         labels = {"reason": "UNAUTHENTICATED"}
         return (

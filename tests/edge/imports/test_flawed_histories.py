@@ -37,7 +37,7 @@ def setting(path):
     return f'[git.fsck]: "{path}" = {{ hasDotgit = "warn" }}'
 
 
-def test_refused_bundle_names_the_setting_that_allows_it(
+def test_bundle_with_a_flawed_object_is_refused_naming_the_setting_that_allows_it(
     client, allow, work, flawed, path, tmp_path
 ):
     work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
@@ -50,7 +50,9 @@ def test_refused_bundle_names_the_setting_that_allows_it(
     assert [ref.oid for ref in client.refs.list(path)] == [flawed]
 
 
-def test_refused_import_names_the_setting_that_allows_it(api, allow, work, flawed, path, tmp_path):
+def test_import_of_a_flawed_object_is_refused_naming_the_setting_that_allows_it(
+    api, allow, work, flawed, path, tmp_path
+):
     bare_clone(work.path, tmp_path / "served" / "app.git")
     with backend(tmp_path / "served") as source:
         assert setting(path) in failed(api, path, source.url("app.git")).error_message

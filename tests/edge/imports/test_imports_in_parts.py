@@ -59,7 +59,9 @@ def test_import_that_fails_halfway_is_reported_as_failed_and_can_be_retried(
     assert imported(api, path, url, request_id=request_id).path == path
 
 
-def test_the_log_line_of_a_late_failure_has_the_refs_of_all_parts(api, path, url, caplog):
+def test_import_that_fails_while_writing_refs_in_parts_logs_the_refs_of_all_parts(
+    api, path, url, caplog
+):
     caplog.set_level("INFO", "quorepo.rpc.record")
     api.under_test.core.transactions_lost = 1
     failed(api, path, url)

@@ -43,7 +43,7 @@ def test_an_import_warns_once_that_it_ignores_a_trailing_slash(api, path, source
     assert (done.exit_code, done.stderr.count("trailing slash")) == (0, 1)
 
 
-def test_a_bundle_warns_of_its_hidden_refs(api, path, history, tmp_path):
+def test_bundle_import_warns_that_it_skipped_hidden_refs(api, path, history, tmp_path):
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
     history.git("bundle", "create", str(tmp_path / "all"), "--all")
     history.git("bundle", "create", str(tmp_path / "one"), "trunk")

@@ -151,7 +151,7 @@ def test_pointer_committed_through_the_api_copies_no_file_from_the_source(client
 
 
 @pytest.mark.parametrize("way", ["push", "fetch", "merge", "pick"])
-def test_fork_accepts_source_commits_whose_lfs_file_the_source_lacks(
+def test_source_reader_can_bring_commits_into_a_fork_although_their_lfs_file_is_missing(
     api, endpoint, fork, work, way
 ):
     work.commit("lost", {"lost.bin": pointer(LOST)})

@@ -301,7 +301,7 @@ def test_ordinary_api_commits_store_exact_bytes_and_leave_checkouts_unmodified(
     assert modified() == []
 
 
-def test_bytes_that_are_already_stored_raw_stay_editable_with_a_warning(dirty, commit):
+def test_existing_non_pointer_file_at_an_lfs_path_can_be_edited_with_a_warning(dirty, commit):
     commit(write("plain/a.bin", b"raw"), branch="side")
     for actions in (
         [write("old.bin", b"edited")],
@@ -332,7 +332,9 @@ def test_non_pointer_content_is_accepted_only_if_lfsconfig_names_another_server(
     assert "no pointer" in commit(other, write("new.bin", b"raw")).warnings[0]
 
 
-def test_a_small_commit_does_not_look_up_the_clusters_urls(tree, commit, monkeypatch):
+def test_commit_without_lfs_pointers_skips_the_lookup_of_the_clusters_own_urls(
+    tree, commit, monkeypatch
+):
     commit(write("a", b"opens the packs"))
     monkeypatch.setattr(LfsChecker, "own_urls", None)
     commit(write("a", b"a"))

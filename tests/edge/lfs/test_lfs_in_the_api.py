@@ -104,7 +104,9 @@ def test_read_with_lfs_returns_the_file_instead_of_its_pointer(
     assert run("file", "get", path, "a.bin", "--lfs").stdout_bytes == LARGE
 
 
-def test_the_command_archives_pointers_only_when_asked(api, endpoint, store, path, tmp_path):
+def test_cli_archive_contains_lfs_content_by_default_and_pointers_with_no_lfs(
+    api, endpoint, store, path, tmp_path
+):
     store({"a.bin": pointer(b"art")})
     run, file = runner(tmp_path, endpoint), tmp_path / "a.zip"
 
@@ -152,7 +154,9 @@ def commit(client, path, files, **options):
 
 
 @pytest.mark.parametrize("content", [b"small\r\n", LARGE], ids=["small", "large"])
-def test_a_commit_with_attributes_stores_files_and_pointers(client, store, path, content):
+def test_commit_with_apply_attributes_stores_tracked_files_in_lfs_and_commits_pointers(
+    client, store, path, content
+):
     store({}, b"old")
     files = {"a.txt": b"a", "a.bin": content, "b.bin": b"b", "twin.bin": b"b", "empty.bin": b""}
     files["old.bin"] = pointer(b"old")

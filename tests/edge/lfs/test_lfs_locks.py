@@ -190,7 +190,9 @@ def test_no_merge_or_forced_push_of_another_user_undoes_a_locked_file(api, path,
     assert refusal(bob, "bobs:main") == ""
 
 
-def test_listing_a_fork_shows_source_files_only_to_a_global_admin(api, client, endpoint, path):
+def test_lfs_listing_of_a_fork_shows_the_sources_files_only_to_a_global_admin(
+    api, client, endpoint, path
+):
     Lfs(api.under_test.address, path).upload(b"deleted in the source")
     client.repositories.fork(path, fork := f"{path}-fork")
     owner = User(api, fork, "admin")

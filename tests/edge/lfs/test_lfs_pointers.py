@@ -295,7 +295,7 @@ def test_lfs_file_is_pruned_with_the_last_commit_that_references_it(api, client,
 
 
 @pytest.mark.parametrize("is_named", [True, False])
-def test_a_push_during_a_prune_keeps_its_file(api, path, repository, is_named):
+def test_lfs_file_referenced_by_a_push_during_a_prune_is_kept(api, path, repository, is_named):
     repository.add("main", b"main")
     if is_named:
         repository.add("gone", b"wanted")
@@ -317,7 +317,7 @@ def test_a_push_during_a_prune_keeps_its_file(api, path, repository, is_named):
     assert repository.files() == oids(b"main", b"wanted")
 
 
-def test_an_upload_during_a_prune_keeps_its_file(api, path, repository):
+def test_unreferenced_lfs_file_uploaded_again_during_a_prune_is_kept(api, path, repository):
     link = repository.lfs.link("upload", b"twice")
     repository.lfs.upload(b"twice")
     repository.lfs.upload(b"once")

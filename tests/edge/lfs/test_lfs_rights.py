@@ -216,7 +216,9 @@ def test_read_only_repository_refuses_uploads(client, lfs, app):
     assert "read-only" in message(lfs().follow(link, NEW))[1]
 
 
-def test_only_max_repository_bytes_applies_to_lfs_files(api, client, lfs, app, team, work):
+def test_lfs_uploads_obey_the_repository_size_limit_but_not_file_or_push_size_limits(
+    api, client, lfs, app, team, work
+):
     one, two, three = (os.urandom(4000) for _ in range(3))
     early = lfs().link("upload", three)
     sizes = {"max_file_bytes": 3500, "max_push_bytes": 3900, "max_repository_bytes": 10_000}

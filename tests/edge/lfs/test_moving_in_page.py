@@ -69,7 +69,7 @@ def test_documented_check_finds_missing_lfs_files_and_the_migration_loop_uploads
 
 
 @pytest.mark.parametrize("version", VERSIONS[:1])
-def test_migration_rerun_after_a_rename_fails_and_reports_a_mismatch(
+def test_migration_script_rerun_prints_failed_for_a_repository_renamed_on_the_server(
     api, run, path, tmp_path, version
 ):
     tree, bare = LfsTree(tmp_path / "tree", version), tmp_path / "folder" / f"{path}.git"

@@ -265,7 +265,7 @@ def test_data_kept_by_the_grace_period_is_checked_again_later(repository, young)
     assert repository.is_due()
 
 
-def test_cached_prune_results_are_dropped_only_for_unknown_repositories(repository):
+def test_record_of_the_last_prune_is_kept_only_while_its_repository_is_still_known(repository):
     repository.pass_days()
     repository.prune_automatically()
     repository.pruning.forget({repository.view.repository_id})
@@ -316,7 +316,9 @@ def test_prune_with_an_explicit_grace_period_ignores_the_deletion_pause(
 
 
 @pytest.mark.parametrize("has_new_pack", [False, True])
-def test_replicas_check_a_prune_in_advance(client, repository, has_new_pack):
+def test_prune_has_replicas_check_its_new_pack_or_else_the_packs_that_it_removes(
+    client, repository, has_new_pack
+):
     repository.commit("topic")
     if has_new_pack:
         client.repositories.optimize(repository.path)
@@ -398,7 +400,7 @@ def test_a_prune_that_another_prune_overtakes_starts_over(repository, dead, monk
     ("pruned", "is_dropped"),
     [("fork", False), ("fork, by hand", True), ("fork without source", True), ("source", True)],
 )
-def test_pack_shared_with_the_source_is_kept_only_by_a_forks_automatic_prune(
+def test_garbage_in_a_shared_pack_is_pruned_except_by_an_automatic_prune_of_the_fork(
     api, client, repository, pruned, is_dropped
 ):
     commit = repository.commit("topic")

@@ -222,7 +222,7 @@ def test_a_repository_that_is_deleted_meanwhile_is_not_pruned(api, work, path, m
     assert bytes.fromhex(gone) in view_of(api, path).packs
 
 
-def test_prune_fails_after_prune_attempts_max_concurrent_pushes(
+def test_prune_gives_up_after_the_attempt_limit_if_a_push_interrupts_every_attempt(
     work: WorkTree, tmp_path: Path
 ) -> None:
     """storage.prune_attempts_max"""

@@ -73,7 +73,9 @@ def test_idle_cluster_clears_expired_deleted_repositories_and_then_writes_no_log
     assert read(lambda s: s.execute("SELECT repository_id FROM refs").fetchall()) == [(source,)]
 
 
-def test_cleanup_rescans_all_deleted_repositories_only_after_resuming_midway(api, monkeypatch):
+def test_cleanup_of_deleted_repositories_resumed_midway_wraps_around_once_and_stops(
+    api, monkeypatch
+):
     monkeypatch.setattr(tombstone_watch, "_FEW", 0)
     server, job = api.under_test, api.under_test.edge.maintenance.retentions.job()
     for key in "ab":

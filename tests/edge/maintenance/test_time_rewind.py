@@ -45,7 +45,7 @@ def rewind(client, off_s=0):
     return client.call(RewindTimeRequest(now={"seconds": int(time.time()) + off_s}))
 
 
-def test_after_a_rewind_valid_credentials_work_and_revoked_or_future_ones_do_not(
+def test_cluster_time_rewind_restores_valid_credentials_but_not_revoked_or_future_ones(
     api, client, team, endpoint, tmp_path
 ):
     app = client.repositories.create(f"{team}/app").path
@@ -79,7 +79,7 @@ def test_after_a_rewind_valid_credentials_work_and_revoked_or_future_ones_do_not
     rewind(client)
 
 
-def test_a_node_uses_the_corrected_time_before_its_next_poll(api, client, team):
+def test_token_expiry_uses_the_corrected_time_immediately_after_a_rewind(api, client, team):
     app, user = client.repositories.create(f"{team}/app").path, add_user(api, "read")
     with clocks_ahead(api):
         assert reading(api, app, user.token) == "UNAUTHENTICATED"

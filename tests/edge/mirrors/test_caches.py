@@ -100,7 +100,7 @@ def test_each_kind_of_clone_matches_a_direct_clone_of_the_forge(old, cache, tmp_
 
 @pytest.mark.parametrize("old", ["sha256"], indirect=True)
 @pytest.mark.parametrize("version", [0, 2])
-def test_empty_upstream_repository_may_still_change_its_object_format(
+def test_clone_works_after_an_empty_upstream_repository_changes_its_object_format(
     old, cache, tmp_path, version
 ):
     cache()
@@ -198,7 +198,9 @@ def test_refused_ref_shows_in_the_status_and_blocks_no_other_ref(old, cache, wor
     eventually(lambda: not refused())
 
 
-def test_explicit_fsck_setting_applies_until_it_is_removed(api, old, cache, work):
+def test_cache_refuses_a_malformed_commit_only_while_an_fsck_setting_makes_it_an_error(
+    api, old, cache, work
+):
     cache()
     odd_commit(old, "refs/heads/odd", author="a<a@example.org>")
     edge = api.under_test.edge
@@ -271,7 +273,7 @@ def test_forge_session_caches_are_bounded(api, old, cache, monkeypatch):
     assert len(session.listings()) == 3
 
 
-def test_fetch_by_id_stores_refs_for_new_ids_only_and_sends_the_latest_as_haves(
+def test_fetch_by_object_id_adds_a_ref_only_for_objects_that_were_not_cached_yet(
     api, old, cache, work, monkeypatch
 ):
     monkeypatch.setattr(cache_filling, "_MINUTE_MS", 1)
@@ -350,7 +352,9 @@ def test_stale_refs_are_served_only_during_a_forge_outage(
         assert str(status) in refusal(WorkTree(tmp_path / "by id"), old.here, old.first)
 
 
-def test_an_unreadable_ca_file_is_named(api, old, cache, work, tmp_path, monkeypatch):
+def test_fetch_with_a_missing_ca_file_fails_with_an_error_that_names_the_setting(
+    api, old, cache, work, tmp_path, monkeypatch
+):
     cache()
     edge = api.under_test.edge
     monkeypatch.setitem(edge.config.imports.__dict__, "ca_file", tmp_path / "missing.pem")
@@ -505,7 +509,9 @@ def test_cached_repository_expires_only_if_the_forge_still_has_it(
     eventually(lambda: not old.client.repositories.exists(old.path))
 
 
-def test_cache_can_be_widened_and_converted_to_a_full_mirror_in_place(api, cache, old, team, work):
+def test_existing_cache_can_be_changed_to_match_more_repositories_and_to_mirror_all_refs(
+    api, cache, old, team, work
+):
     cache(repositories=("other",))
     assert "--only" in refusal(work, old.here)
     old.client.mirrors.resume(f"{team}/", repositories="*")

@@ -129,7 +129,7 @@ def test_oldest_copies_are_evicted_only_until_enough_space_is_free(cache, size_b
     assert (cache.stored(), cache.forge.seen) == (left, [])
 
 
-def test_with_a_stored_credential_only_empty_copies_are_evicted_without_a_forge_check(cache):
+def test_cache_with_its_own_credential_asks_the_forge_before_evicting_a_non_empty_copy(cache):
     cache.follow(forge_decides=False)
     for name, size in ("a", 0), ("b", 100), ("c", 0):
         cache.add(name, size)
@@ -150,7 +150,9 @@ def test_copy_that_no_longer_exists_upstream_is_not_evicted(cache, monkeypatch):
     assert cache.stored() == "ab"
 
 
-def test_a_forge_that_has_just_refused_is_not_asked_again(cache, monkeypatch):
+def test_eviction_does_not_repeat_an_existence_check_that_the_forge_just_refused(
+    cache, monkeypatch
+):
     monkeypatch.setattr(forge_sessions, "monotonic", lambda: 1000.0)
     cache.follow(forge_decides=False)
     cache.add("a")
@@ -235,7 +237,7 @@ def test_copy_marked_for_eviction_stays_if_eviction_was_turned_off(cache):
     assert not cache.mirror("a").state.is_evicted
 
 
-def test_another_node_may_finish_an_eviction_first(cache, monkeypatch):
+def test_eviction_succeeds_if_a_concurrent_reader_finishes_it_first(cache, monkeypatch):
     cache.follow()
     for name in "ab":
         cache.add(name)
@@ -262,7 +264,7 @@ def test_reader_racing_an_eviction_neither_fails_nor_evicts_the_replacement_copy
 
 
 @pytest.mark.parametrize("hold", ["none", "recent read", "pause", "requested run"])
-def test_copy_expires_unless_recently_read_due_to_sync_or_deletion_is_paused(
+def test_copy_expires_unless_it_was_read_recently_a_sync_is_pending_or_deletion_is_paused(
     cache, monkeypatch, hold
 ):
     cache.follow(forge_decides=False, expire_s=DAY_S)

@@ -400,7 +400,9 @@ def test_evict_option_is_refused_for_a_folder_mirror_that_is_not_a_cache(follow)
         follow(evict=True)
 
 
-def test_only_a_dropped_repository_pattern_causes_a_warning(old, follow, team):
+def test_removing_a_repository_pattern_from_a_mirror_warns_but_adding_one_does_not(
+    old, follow, team
+):
     follow(repositories=("a*",))
     assert not old.client.mirrors.resume(f"{team}/", repositories=["a*", "b*"]).warnings
 
@@ -640,7 +642,9 @@ def test_expensive_search_for_the_refused_refs_continues_in_later_syncs(old, fol
     eventually(lambda: list(old.synced()) == ["refs/heads/a", "refs/heads/c"])
 
 
-def test_refuse_stale_fails_only_the_readers_of_a_refused_ref(api, old, follow, team, tmp_path):
+def test_with_refuse_stale_only_reads_of_a_ref_that_could_not_be_mirrored_fail(
+    api, old, follow, team, tmp_path
+):
     follow(refuse_stale=True)
     git("clone", old.here, job := str(tmp_path / "job"))
     old.client.rules.set(f"{team}/", "*", max_file_bytes=100)

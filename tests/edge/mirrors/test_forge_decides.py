@@ -645,7 +645,9 @@ def test_wrong_options_are_refused(api, forge, client, team, endpoint):
         client.mirrors.sync(forge.path)
 
 
-def test_user_from_the_users_file_logs_in_without_the_replicated_state(forge, monkeypatch):
+def test_user_from_the_users_file_can_log_in_while_the_replicated_state_is_unavailable(
+    forge, monkeypatch
+):
     edge = forge.node.edge
 
     def no_state(*_):

@@ -150,7 +150,7 @@ def test_repository_too_large_for_the_quota_causes_no_eviction_or_repeated_downl
     assert cache.stored() == "asha1"
 
 
-def test_full_cache_with_a_stored_credential_does_not_proxy_or_evict_what_the_forge_lost(
+def test_full_cache_with_its_own_credential_evicts_only_copies_that_the_forge_still_has(
     cache, old, a_minute_passes
 ):
     cache.add(evict=True, decides=False, max_repositories=2)
@@ -277,7 +277,7 @@ def test_full_cache_does_not_proxy_to_the_forge_if_a_callback_is_set(cache, old)
     assert not cache.fetch("b")
 
 
-def test_after_a_clock_jump_eviction_waits_for_one_lease(cache, a_minute_passes, monkeypatch):
+def test_eviction_pauses_for_one_minute_after_a_clock_jump(cache, a_minute_passes, monkeypatch):
     cache.add(evict=True, decides=False, max_repositories=1)
     assert cache.fetch("a")
     a_minute_passes()

@@ -133,7 +133,9 @@ def test_every_kind_of_outgoing_request_goes_through_the_proxy(
     assert connections() == 2
 
 
-def test_the_proxy_gets_only_an_address_that_was_checked(api, edge, far, proxy, path, monkeypatch):
+def test_proxy_gets_resolved_ip_addresses_and_private_ones_only_if_they_are_allowed(
+    api, edge, far, proxy, path, monkeypatch
+):
     for section in (edge.config.imports, edge.config.callbacks):
         monkeypatch.setitem(section.__dict__, "allow_private", False)
     assert "not public" in failed(api, path, far.url("app.git")).error_message

@@ -579,7 +579,7 @@ def test_push_mirror_of_a_busy_repository_is_rate_limited(api, old, client, monk
     eventually(lambda: refs_in(copy) == {MAIN: old.first}, what="the push")
 
 
-def test_only_pattern_that_looks_like_a_folder_name_gets_a_hint(old, cli, team):
+def test_mirror_add_suggests_a_wildcard_if_the_only_option_looks_like_a_folder_name(old, cli, team):
     source = old.url.rpartition("/")[0] + "/"
     added = cli("add", f"{team}/cache/", source, "--pull", "--only=acme", "--only=other/*")
     assert added.stderr.count("for a folder, write") == added.stderr.count("'acme/*'") == 1

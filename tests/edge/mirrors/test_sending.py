@@ -220,7 +220,9 @@ def test_lfs_files_are_uploaded_before_refs_are_pushed(pair, client, path):
     assert Lfs(address, f"{path}-2").download(content) == content
 
 
-def test_a_slow_lfs_upload_succeeds_only_if_it_is_stored(pair, client, path, monkeypatch):
+def test_sync_fails_if_the_remote_sends_keepalives_but_does_not_store_the_lfs_file(
+    pair, client, path, monkeypatch
+):
     node, errors = pair.node, [Unavailable("the link broke")] * 5  # one for the second run
     Lfs(node.address, path).upload(b"slow")
     pair.work.commit("large", {"a.bin": pointer(b"slow")})
@@ -245,7 +247,9 @@ def test_a_slow_lfs_upload_succeeds_only_if_it_is_stored(pair, client, path, mon
     assert there.follow(there.link("upload", b"other"), b"other", **old_mirror).status == 200
 
 
-def test_an_unknown_outcome_at_another_quorepo_is_neither_success_nor_refusal(pair, client):
+def test_unknown_outcome_at_a_remote_quorepo_fails_the_sync_and_says_refs_may_be_updated(
+    pair, client
+):
     client.repositories.create(f"{pair.path}-copy", object_format="sha1")
     pair.node.core.transactions_lost = 1
     with pytest.raises(SourceFailed, match="did not report which refs it changed") as failure:
@@ -345,7 +349,7 @@ def test_each_partial_push_is_a_fast_forward_of_the_remote(pair, remote, monkeyp
     assert (pair.there(), max(uploads) < 25_000) == ({"main": pair.work.head()}, True)
 
 
-def test_a_commit_above_the_limit_stops_only_its_refs(pair, remote):
+def test_commit_over_the_remotes_push_size_limit_blocks_only_the_refs_that_contain_it(pair, remote):
     uploads, first = limited(pair, remote, "git"), pair.work.head()
     large = grow(pair, "large", 50_000)
     pair.work.commit("later")

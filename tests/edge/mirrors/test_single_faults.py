@@ -367,7 +367,9 @@ def test_legacy_links_field_is_accepted_in_place_of_lfs_actions(client, forge, p
 
 
 @pytest.mark.parametrize("status", [401, 410])
-def test_the_text_of_a_refusal_is_shown(client, forge, path, status):
+def test_import_error_quotes_the_forges_refusal_with_the_credential_redacted(
+    client, forge, path, status
+):
     words = b"app passwords are retired: c2VjcmV0"
     forge.hook = lambda it: not answer(it, status, words, Content_Type="text/plain")
     with pytest.raises(errors.SourceFailed, match=r"app passwords are retired: \*\*\*"):

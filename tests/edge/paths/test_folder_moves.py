@@ -342,7 +342,9 @@ def test_import_is_refused_if_its_folder_moves_just_before_its_final_rename(
     assert operation.error_reason == "PERMISSION_DENIED"
 
 
-def test_import_that_ends_after_the_move_is_as_protected_as_before(api, client, work, tmp_path):
+def test_import_that_ends_after_its_folder_moved_keeps_the_old_folders_restrictions(
+    api, client, work, tmp_path
+):
     top = unique("top") + "/"
     old, new = f"{top}secret/", f"{top}private/"
     lowered, ruled, asked = (add_user(api, "write", top) for _ in range(3))
@@ -385,7 +387,7 @@ def test_old_folder_keeps_only_grants_that_restrict_an_inherited_role(api, clien
     client.callbacks.remove(old)
 
 
-def test_moving_a_folder_back_uses_its_current_settings(api, client, old, new):
+def test_folder_moved_back_keeps_the_settings_changed_since_its_first_move(api, client, old, new):
     lifted, excluded = add_user(api, "read", "/"), add_user(api, "read", "/")
     for user in lifted, excluded:
         client.access.grant(user.user, "none", old)
@@ -617,7 +619,7 @@ WIDENING = {
 
 
 @pytest.mark.parametrize("name", WIDENING)
-def test_access_widened_mid_move_applies_to_one_folder_and_blocks_the_move(
+def test_access_widened_in_the_old_folder_mid_move_is_not_copied_and_blocks_the_move(
     api, client, old, new, halfway, name
 ):
     user = add_user(api, "write", "/")
@@ -827,7 +829,7 @@ def test_webhook_moved_and_removed_between_two_config_reloads_stops(api, client,
     assert api.under_test.do(load()) == []
 
 
-def test_folder_without_a_slash_on_both_paths_gets_a_hint(client, old, new):
+def test_folder_rename_missing_a_trailing_slash_fails_with_a_hint_to_add_it(client, old, new):
     for paths in (old, new[:-1]), (old[:-1], new[:-1]):
         with pytest.raises(errors.NotFound, match="end both paths with a slash"):
             client.repositories.rename(*paths)

@@ -206,7 +206,7 @@ def test_move_that_gains_a_grant_of_the_new_parent_requires_allow_weaker(
 
 
 @MOVES
-def test_moving_an_expiring_repository_requires_keep_expiry(site, move):
+def test_move_of_an_expiring_repository_is_refused_without_the_keep_expiry_option(site, move):
     site.client.repositories.expire(site.path, 3600)
     with pytest.raises(errors.ApiError) as refused:
         move(site, site.old, allow_weaker=True)
@@ -308,7 +308,9 @@ def test_documented_repository_replacement_works_on_a_path_with_a_token_binding(
     assert site.client.repositories.get(site.path).repository_id != site.key
 
 
-def test_platform_promotes_a_fork_as_the_manual_shows(site, endpoint, tmp_path):
+def test_documented_commands_move_an_expiring_fork_to_a_team_folder_and_clear_its_expiry(
+    site, endpoint, tmp_path
+):
     fork, promoted = f"{site.old}task-9", f"{site.new}service"
     site.client.repositories.fork(site.path, fork, expires_in_s=7200)
     site.grant("write", site.new)

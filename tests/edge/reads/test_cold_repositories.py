@@ -87,7 +87,9 @@ def test_ref_listings_and_metadata_calls_load_no_packs(api, server, tier, client
     assert tier.requests == []
 
 
-def test_a_node_that_never_had_the_packs_loads_them_once_for_its_tags(tmp_path, work):
+def test_ref_listing_loads_cold_packs_once_to_peel_tags_and_not_again_after_a_restart(
+    tmp_path, work
+):
     work.commit("one")
     work.git("tag", "--annotate", "--message=t", "v1")
     with running_edge(edge_config(tmp_path / "data")) as server:
@@ -141,7 +143,9 @@ async def test_after_a_lease_timeout_a_reader_waits_only_if_its_files_were_evict
     assert timeouts_s == ([1, 10] if is_evicted else [1])
 
 
-async def test_stale_tier_check_does_not_disable_loading_after_an_eviction(tmp_path):
+async def test_loading_stays_enabled_if_an_eviction_races_a_check_that_finds_no_cold_storage(
+    tmp_path,
+):
     loads, looked = Loads(mock.AsyncMock(), tmp_path, expects_tier=False), asyncio.Event()
 
     async def has_tier():
@@ -342,7 +346,7 @@ def test_a_write_that_exceeds_the_free_space_asks_for_evictions(
     assert len(asked()) == 1
 
 
-def test_a_clone_whose_answer_needs_space_asks_for_evictions(
+def test_clone_on_a_full_disk_triggers_an_eviction_and_succeeds(
     server, tier, work, cold, monkeypatch, tmp_path
 ):
     def check_space(disk, file):

@@ -116,7 +116,7 @@ def test_push_from_a_client_with_a_connection_pool_costs_a_second_read_index(
     assert count(work.git, "-c", f"http.userAgent={agent}", "push", server.url(path), "main:b") == 2
 
 
-def test_late_push_or_push_with_lfs_costs_a_second_read_index(
+def test_push_long_after_the_ref_advertisement_or_with_lfs_costs_a_second_read_index(
     server, count, work, path, monkeypatch
 ):
     with monkeypatch.context() as patch:

@@ -69,7 +69,7 @@ MEASURED_ON_NODES = {"AddNode", "ReplaceNode", "Verify", "BackupNow", "EvictRepo
 LOWERED_BYTES = 64 * 1024
 
 
-def test_every_call_and_page_is_measured_or_explicitly_exempt(client):
+def test_every_api_call_and_web_page_is_covered_by_the_cost_tests_or_listed_as_exempt(client):
     names = reads(client, None, "") | steps(client, None, "", "", {})
     known = {re.match(r"/?[\w-]*", name)[0] for name in names} | INDEPENDENT | MEASURED_ON_NODES
     services = all_services()
@@ -266,7 +266,7 @@ async def erased(edge):
     edge.base.memory.erase()
 
 
-def test_changes_and_background_jobs_read_no_large_object(
+def test_write_calls_and_background_jobs_never_inflate_a_large_object_in_full(
     api, client, tmp_path, monkeypatch, inflated, short_answers
 ):
     lower_bounds(monkeypatch)

@@ -139,7 +139,9 @@ def test_every_call_and_page_works_with_odd_objects(api, client, shape):
     assert len(list(client.commits.blame(path, FILE, "of-tag"))) == 3
 
 
-def test_a_commit_whose_encoding_does_not_fit_its_author_is_copied_as_it_is(client, path):
+def test_cherry_pick_keeps_the_author_and_message_of_a_commit_with_a_wrong_encoding_header(
+    client, path
+):
     """git writes this with `i18n.commitEncoding=UTF-16`. Any even number of bytes decodes."""
     pack, ada, empty = PackWriter(), repository_calls.ADA, object_id(TREE, b"")
     base = commit(empty, [])

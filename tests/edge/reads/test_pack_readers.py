@@ -37,7 +37,7 @@ def test_push_pins_its_revision_until_it_ends_and_a_watch_pins_none(
     assert node.core.tier.readers.applied_index
 
 
-def test_report_of_active_readers_queries_the_state_only_after_a_change(
+def test_pack_reader_report_rereads_the_applied_index_only_after_a_state_change(
     api, work, path, monkeypatch
 ):
     node = api.under_test

@@ -243,7 +243,7 @@ def test_slow_reads_do_not_flood_the_log(caplog):
     assert str(caplog.records[-1].fields["phases"]).startswith("queue:5.0000 other:0.")
 
 
-async def test_phases_may_overlap_and_their_recorded_steps_are_bounded():
+async def test_overlapping_phases_are_not_timed_twice_and_at_most_64_steps_are_recorded():
     phases = Phases()
     current_phases.set((phases,))
     first, second = Phase("work"), Phase("send")

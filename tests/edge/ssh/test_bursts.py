@@ -7,7 +7,7 @@ import threading
 from support.waiting import PATIENCE_S
 
 
-def test_connections_wait_for_a_busy_edge_over_http_and_ssh(ssh):
+def test_http_and_ssh_ports_each_queue_200_connections_while_the_event_loop_is_blocked(ssh):
     is_busy, is_free = threading.Event(), threading.Event()
     ssh.server.loop.call_soon_threadsafe(lambda: (is_busy.set(), is_free.wait()))
     with contextlib.ExitStack() as stack:

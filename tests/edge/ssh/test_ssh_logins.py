@@ -35,7 +35,9 @@ def test_key_gets_the_permissions_of_its_user(ssh: SshUnderTest, work: WorkTree,
     git("ls-remote", ssh.url(path), environment=with_key(ssh.keys["read"]))
 
 
-def test_unknown_key_is_refused_and_counted(ssh: SshUnderTest, tmp_path: Path) -> None:
+def test_unknown_key_is_refused_and_increments_the_refused_logins_metric(
+    ssh: SshUnderTest, tmp_path: Path
+) -> None:
     outsider = tmp_path / "outsider"
     make_key(outsider)
     before = ssh.logins("refused")

@@ -164,7 +164,7 @@ def test_a_file_is_highlighted_and_has_links_to_lines_and_a_permalink(get, commi
         ("lib", "1" * 40),
     ],
 )
-def test_each_kind_of_file_has_a_page(get, file, shown):
+def test_blob_and_blame_pages_render_for_every_file_type(get, file, shown):
     page = get(f"blob/main/{quote(file, safe='/?=')}")
     assert shown in page.text
     assert "<script" not in page.text
@@ -203,7 +203,7 @@ def test_a_fault_of_a_worker_is_logged_as_an_error(api, get, monkeypatch, caplog
     ]
 
 
-def test_a_missing_file_leads_back_to_its_repository(get):
+def test_404_page_of_a_missing_file_links_to_its_repository(get):
     shown = get("blob/main/none")
     assert (shown.status, "/team/shop.git/" in shown.links()) == (404, True)
 
@@ -354,13 +354,13 @@ def test_links_in_a_symlinked_readme_are_relative_to_the_symlink(api, get, work,
     assert f"{root}blob/main/docs/LICENSE" in get(f"{root}blob/main/docs/index.md").links()
 
 
-def test_a_readme_in_mdx_links_to_another_repository(api, get, work, path):
+def test_relative_link_to_another_repository_resolves_in_an_mdx_readme(api, get, work, path):
     work.commit("one", {"README.mdx": f"[shop]({'../' * (path.count('/') + 3)}team/shop)"})
     work.git("push", api.under_test.url(path), "main")
     assert "/team/shop.git/" in get(f"/{path}.git/").links()
 
 
-def test_paths_lead_through_submodules_and_symbolic_links(api, get, commits, work, path):
+def test_file_urls_resolve_through_submodules_and_symbolic_links(api, get, commits, work, path):
     urls = {
         "near": "../" * (path.count("/") + 1) + "team/shop.git # ours",
         "whole": f"http://{api.under_test.address}/team/shop",

@@ -123,7 +123,7 @@ def test_line_range_across_a_page_boundary_of_a_large_file_is_shown_on_one_page(
     assert min(marked(get("blob/main/large/many?lines=2-25000"))) == 2
 
 
-def test_a_huge_file_links_to_its_first_part(get):
+def test_page_of_a_huge_file_offers_a_link_that_shows_its_first_part(get):
     assert numbers(get(get("blob/main/large/huge").link("Show the first part"))) == [1]
 
 

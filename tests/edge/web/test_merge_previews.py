@@ -169,7 +169,9 @@ def test_preview_warns_of_files_in_moved_folders_case_collisions_and_breaking_cl
     assert "before you merge" not in words(site.get("main...plain"))
 
 
-def test_next_page_of_a_preview_warns_of_missed_files_if_its_merge_times_out(site, monkeypatch):
+def test_next_page_of_a_preview_warns_that_files_may_be_missing_if_the_merge_times_out(
+    site, monkeypatch
+):
     monkeypatch.setattr(history_pages, "_FILES_MAX", 1)
     following = site.get("main...crossed").link("Next files")
     assert "you may miss files" not in site.get(following).text

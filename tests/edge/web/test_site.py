@@ -117,7 +117,9 @@ def test_non_browser_clients_get_their_usual_statuses_instead_of_web_pages(outsi
         assert "go-import" in outsider.get(f"{target}?go-get=1", CURL).text
 
 
-def test_the_path_and_the_clone_url_lead_to_the_repository(api, outsider, public):
+def test_repository_path_and_clone_url_redirect_to_its_front_page_also_after_a_rename(
+    api, outsider, public
+):
     for target in (public, f"{public}/", f"{public}.git"):
         assert outsider.get(f"/{target}").headers["Location"] == f"/{public}.git/"
     rename(api, public, f"{public}-new")

@@ -33,7 +33,7 @@ def files_of(shown) -> list[str]:
 
 
 @pytest.mark.parametrize("is_in_fork", [False, True])
-def test_later_pages_of_a_comparison_keep_their_commits_and_note_a_moved_branch(
+def test_next_page_of_a_comparison_stays_on_the_same_commits_and_says_the_branch_moved(
     api, admin, push, work, path, monkeypatch, is_in_fork
 ):
     monkeypatch.setattr(history_pages, "_FILES_MAX", 2)

@@ -661,7 +661,7 @@ def test_global_admin_lists_and_removes_all_webhooks(api, client, endpoint, team
     assert key not in repr([row[1] for row in rows(api, "policies")])
 
 
-def test_repository_deletion_that_removes_the_owners_grant_is_no_webhook_problem(
+def test_webhook_status_shows_no_problem_if_repository_deletion_removes_its_owners_grant(
     api, client, endpoint, team, receiver, monkeypatch
 ):
     create(api, path := f"{team}/app")

@@ -113,7 +113,9 @@ def test_partly_imported_repository_is_never_visible_at_its_path(
     assert not unfinished(api)
 
 
-def test_head_is_chosen_from_all_branches(api: Api, work: WorkTree, path: str) -> None:
+def test_bundle_import_in_parts_points_head_at_main_even_if_other_branches_sort_first(
+    api: Api, work: WorkTree, path: str
+) -> None:
     oid = work.commit("first")
     for name in ("a", "b", "c", "d", "e"):
         work.git("branch", name)

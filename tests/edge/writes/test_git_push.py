@@ -164,7 +164,7 @@ def test_first_push_without_main_points_head_at_master(
     assert shown.startswith("ref: refs/heads/master\tHEAD")
 
 
-def test_push_options_and_the_user_are_in_the_transaction(
+def test_log_entry_of_a_push_records_its_push_options_and_its_user(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     work.commit("first")

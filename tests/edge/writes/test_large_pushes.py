@@ -139,7 +139,7 @@ def test_worker_timeout_of_a_streamed_push_starts_at_its_last_byte(server, path,
         assert "limits.worker_timeout_s" in sending.finish().report()[0]
 
 
-def test_a_pack_of_many_objects_is_checked_from_its_first_mib(server, path):
+def test_verification_of_a_pack_of_many_objects_starts_once_its_first_mib_has_arrived(server, path):
     body, accepted = random_push(2000, 1024)
     with pushing(server.url(path), body) as sending:
         sending.send(3 * MIB // 2)

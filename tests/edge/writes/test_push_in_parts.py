@@ -332,7 +332,7 @@ def prune_now(api: Api, path: str) -> Any:
     return run_maintenance(api, path, "prune", grace_s=0.0)
 
 
-def test_the_pack_comes_with_the_first_part_that_sets_a_ref(
+def test_later_parts_of_a_split_push_succeed_if_all_refs_of_the_first_part_are_stale(
     api: Api, path: str, before: Callable[..., None]
 ) -> None:
     """Others took all names of the first part a moment ago, so nothing of it was kept."""

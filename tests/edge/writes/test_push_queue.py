@@ -80,7 +80,7 @@ def test_128_concurrent_pushes_of_one_user_all_succeed(tmp_path, path):
         assert len(refs_of(server.url(path))) == 128
 
 
-def test_a_waiting_push_is_not_read_and_shows_in_metrics_and_status(api, path, work):
+def test_queued_push_shows_in_metrics_and_status_and_its_pack_is_not_received_yet(api, path, work):
     server = api.under_test
     oid = work.commit("large", {"noise": random.Random(1).randbytes(3_000_000)})
     received = server.edge.base.metrics.bytes_received.labels("git-receive-pack")._value.get

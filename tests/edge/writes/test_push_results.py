@@ -30,12 +30,14 @@ def push(server: EdgeUnderTest, work: WorkTree, path: str) -> Push:
     return run
 
 
-def test_push_that_breaks_a_rule_counts_as_rejected(push: Push) -> None:
+def test_push_with_a_conflicting_ref_name_counts_as_rejected_in_the_push_metric(push: Push) -> None:
     assert push() == {"ok": 1}
     assert push("refs/heads/main/below") == {"rejected": 1}
 
 
-def test_push_without_a_leader_counts_as_failed(push: Push, server: EdgeUnderTest) -> None:
+def test_push_without_a_leader_counts_as_failed_in_the_push_metric(
+    push: Push, server: EdgeUnderTest
+) -> None:
     server.core.has_leader = False
     try:
         assert push() == {"failed": 1}
@@ -43,7 +45,7 @@ def test_push_without_a_leader_counts_as_failed(push: Push, server: EdgeUnderTes
         server.core.has_leader = True
 
 
-def test_push_to_a_full_disk_counts_as_failed(
+def test_push_to_a_full_disk_counts_as_failed_in_the_push_metric(
     push: Push, server: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -53,7 +55,7 @@ def test_push_to_a_full_disk_counts_as_failed(
     assert push() == {"failed": 1}
 
 
-def test_push_that_hits_a_bug_counts_as_failed(
+def test_push_that_hits_a_bug_counts_as_failed_in_the_push_metric(
     push: Push, server: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def broken(*_: object) -> None:
@@ -63,14 +65,14 @@ def test_push_that_hits_a_bug_counts_as_failed(
     assert push() == {"failed": 1}
 
 
-def test_push_whose_raft_response_was_lost_counts_as_unknown(
+def test_push_whose_raft_response_was_lost_counts_as_unknown_in_the_push_metric(
     push: Push, server: EdgeUnderTest
 ) -> None:
     server.core.answers_lost = 1
     assert push() == {"unknown": 1}
 
 
-def test_push_to_a_drained_node_counts_as_rejected_and_not_as_failed(
+def test_push_to_a_drained_node_counts_as_rejected_not_failed_in_the_push_metric(
     push: Push, server: EdgeUnderTest
 ) -> None:
     """An operator chose it, and must not be paged for it."""

@@ -215,7 +215,7 @@ def test_bytes_after_the_pack_are_ignored_as_by_git(server, path, tmp_path, extr
     assert git("cat-file", "-s", TAG_REF, cwd=copy).stdout == f"{size}\n"
 
 
-def test_an_empty_pack_and_a_flush_create_a_ref(server, path):
+def test_push_with_a_flush_packet_after_an_empty_pack_is_accepted(server, path):
     """As nanogit, the library of Grafana's Git Sync, sends them."""
     push(server, path, GOOD)
     body = commands(f"{ZERO} {blob_id(BLOB)} refs/tags/again") + pack() + b"0000"
@@ -264,7 +264,7 @@ def test_garbage_instead_of_commands_is_an_error_in_the_protocol(
     assert not exists(server, path)
 
 
-def test_without_a_leader_a_push_that_began_fails_as_a_whole(
+def test_push_without_a_leader_reports_no_leader_in_the_unpack_and_ref_statuses(
     server: EdgeUnderTest, path: str
 ) -> None:
     server.core.has_leader = False

@@ -71,7 +71,9 @@ def test_limit_on_refs_per_push_also_applies_to_transactions(
     assert refused.value.limit == key
 
 
-def test_ref_changes_are_ordered_name_freeing_deletions_first_then_the_head_branch() -> None:
+def test_deletions_that_unblock_a_new_ref_come_first_then_the_default_branch_then_the_rest() -> (
+    None
+):
     def create(name: str) -> RefChange:
         return RefChange(name.encode(), OID, None)
 

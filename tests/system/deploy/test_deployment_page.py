@@ -279,7 +279,7 @@ def test_the_balancer_skips_a_drained_node(site):
 
 
 @pytest.mark.parametrize("task", ["health", "drain", "prune", "verify"])
-def test_documented_routine_task_works(site, task):
+def test_documented_health_drain_prune_and_verify_steps_work(site, task):
     site.follow(task)
 
 

@@ -59,7 +59,7 @@ def leak(server, work, path, tmp_path):
     return {"URL": server.url(path), "COMMIT": commit}
 
 
-def test_secret_removal_rewrite_cleans_a_fork_and_keeps_its_commits(
+def test_secret_removal_script_removes_the_secret_from_a_fork_and_keeps_its_own_commits(
     run, leak, server, client, work, path
 ):
     fork = f"{path}-fork"

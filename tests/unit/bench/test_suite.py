@@ -50,7 +50,7 @@ def test_api_mean_is_geometric_and_relative_to_the_old_git_version():
     assert (mean.peer, mean.ratio) == ("old", pytest.approx(2))
 
 
-def test_performance_goal_has_a_tolerance_only_on_the_small_repository():
+def test_taking_twice_as_long_as_git_misses_the_goal_on_the_large_but_not_the_small_repo():
     assert is_over(Row("writes", "large", "API: merge", 20, "git", 10))
     assert not is_over(Row("writes", "small", "API: merge", 20, "git", 10))
 

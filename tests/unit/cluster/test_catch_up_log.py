@@ -141,7 +141,7 @@ def test_an_absent_member_catches_up_from_the_logs_of_later_leaders(site):
         ({}, "too many entries"),
     ],
 )
-def test_log_kept_for_an_absent_member_is_compacted_at_each_limit(
+def test_log_kept_for_an_absent_member_is_compacted_once_too_large_or_disk_space_is_low(
     site, monkeypatch, caplog, how, reason
 ):
     caplog.set_level(logging.INFO, compaction.log.name)
@@ -223,7 +223,7 @@ def test_compaction_for_a_sweep_keeps_the_entries_that_a_member_lacks(site, capl
     assert "past a member" not in caplog.text
 
 
-def test_the_log_keeps_what_the_backup_needs_and_a_pinned_log_syncs_no_state(site):
+def test_compaction_keeps_entries_the_backup_needs_and_skips_the_state_sync_if_it_drops_none(site):
     site.write(20)
     site.compact(archive_pin=lambda group, extent: 5)
     assert {node.group(group).log.first_index for node in site.others for group in GROUPS} == {5}
@@ -272,7 +272,7 @@ def test_only_a_compaction_that_drops_entries_is_counted(site):
         assert site.registry.get_sample_value(name, {"group": "1"}) == cuts
 
 
-def test_index_safe_for_sweeping_is_limited_by_the_synced_state_snapshots_and_the_backup(site):
+def test_index_up_to_which_files_may_be_deleted_waits_for_state_sync_snapshots_and_backup(site):
     def settled(**how):
         return asyncio.run(site.compactor(node, **how).settled_index(1))
 
@@ -302,5 +302,7 @@ def test_log_is_not_compacted_while_a_snapshot_is_installed(site):
         ({"compaction_bytes_min": 1000, "catch_up_bytes_max": 5}, 5),
     ],
 )
-def test_explicit_compaction_limits_disable_the_default_catch_up_allowance(raft, size_bytes):
+def test_log_bytes_kept_for_lagging_members_default_to_zero_if_a_compaction_limit_is_set(
+    raft, size_bytes
+):
     assert edge_config(Path("/nowhere/data"), raft=raft).raft.catch_up_bytes == size_bytes

@@ -63,7 +63,7 @@ async def test_record_of_a_failing_entry_is_cleared_only_once_that_entry_is_appl
     assert (list(applied), core.current, read_failure(tmp_path)) == ([], None, None)
 
 
-async def test_other_failure_record_is_cleared_after_a_period_of_stable_running(
+async def test_record_of_a_failure_not_caused_by_an_entry_is_cleared_after_a_stable_period(
     tmp_path, monkeypatch
 ):
     start_core(tmp_path).record(MemoryError())

@@ -57,7 +57,7 @@ def test_caught_up_voter_serves_stale_reads_without_a_leader():
     ],
     ids=str,
 )
-def test_incomplete_or_refused_replica_serves_no_stale_reads(situation):
+def test_replica_that_is_behind_removed_or_not_yet_joined_serves_no_stale_reads(situation):
     assert not says(**situation)
 
 

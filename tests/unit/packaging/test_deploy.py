@@ -89,7 +89,7 @@ def test_the_secrets_of_compose_are_in_gitignore_and_dockerignore() -> None:
     assert folder in (ROOT / "deploy" / "Dockerfile.dockerignore").read_text().splitlines()
 
 
-def test_container_compose_and_unit_start_nodes_alike() -> None:
+def test_container_image_compose_file_and_systemd_unit_start_a_node_with_the_same_command() -> None:
     stage = last_stage()
     command = json.loads(stage["CMD"])
     assert json.loads(stage["ENTRYPOINT"]) == ["quorepo"]

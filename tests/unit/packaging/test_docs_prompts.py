@@ -12,7 +12,7 @@ NEEDS_A_TOKEN = re.compile(
 )
 
 
-def test_no_shell_block_in_the_manual_mixes_on_node_commands_with_token_commands():
+def test_manual_keeps_commands_run_on_a_node_apart_from_commands_that_need_a_token():
     mixed = [
         f"{path.name}: {heading}"
         for path in [*ROOT.glob("docs/*.md"), *ROOT.glob("deploy/**/*.md")]

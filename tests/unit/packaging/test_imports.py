@@ -83,7 +83,7 @@ assert not heavy, heavy
     assert result.returncode == 0, result.stderr
 
 
-def test_every_folder_has_its_place_in_the_order_of_imports() -> None:
+def test_every_source_folder_is_a_package_listed_in_the_import_linter_layers() -> None:
     """import-linter misses a folder without `__init__.py`, and the first folder inside another."""
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     placed = {

@@ -30,7 +30,7 @@ def test_a_link_that_would_be_dead_in_the_site_is_refused(tmp_path, link):
         stage(docs.parent, tmp_path / "staged")
 
 
-def test_the_page_of_limits_is_current():
+def test_generated_documentation_page_of_limits_is_up_to_date():
     limits = runpy.run_path(str(ROOT / "docs/site/limits.py"))
     assert (ROOT / "docs/limits.md").read_text("utf-8") == limits["page"](), "run `make generate`"
     values = [(3 << 19, "bytes"), (2000, "bytes"), (120_000, "ms"), (0.5, "s"), (10**7, "")]

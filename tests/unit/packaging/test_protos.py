@@ -106,7 +106,7 @@ def test_messages_have_packages_that_follow_their_folder() -> None:
         assert f"package {'.'.join(folder.parts)};" in path.read_text(encoding="utf-8")
 
 
-def test_enums_start_with_an_unspecified_value_and_carry_their_name() -> None:
+def test_enums_start_with_unspecified_and_prefix_each_value_with_the_enum_name() -> None:
     for path in proto_files():
         text = path.read_text(encoding="utf-8")
         for name, body in re.findall(r"^enum (\w+) \{(.*?)^\}", text, re.MULTILINE | re.DOTALL):

@@ -22,7 +22,7 @@ def test_new_test_file_in_unit_or_edge_gets_its_suite_automatically():
         assert list(suites.suites_of(f"{folder}/new/test_it.py", "test_it")) == [folder]
 
 
-def test_a_star_in_a_pattern_stands_for_any_text():
+def test_wildcard_in_a_suite_pattern_selects_only_the_matching_test_ids():
     file = "released/test_stored_same_day.py"
     assert "sample" in suites.suites_of(file, "test_it[newest]")
     assert "sample" not in suites.suites_of(file, "test_it[0.1.0]")

@@ -19,7 +19,7 @@ def test_request_is_known_to_have_failed_only_until_an_attempt_has_an_unknown_ou
     assert certainty.unknown_cause == cause
 
 
-def test_reply_that_knows_a_request_id_settles_the_unknown_outcome_of_only_that_request() -> None:
+def test_outcome_after_a_timeout_is_certain_only_if_the_reply_recognizes_the_request_id() -> None:
     """One call may carry many requests, and each has its own answer."""
     certainty: Certainty[str] = Certainty()
     certainty.note_unknown("timeout")

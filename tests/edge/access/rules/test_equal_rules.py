@@ -41,7 +41,7 @@ def test_move_is_refused_if_the_source_has_a_rule_that_the_target_lacks(admin, t
         admin.repositories.rename(app, f"{new}app", allow_weaker=True)
 
 
-def test_tenants_equal_rule_does_not_exempt_a_move_from_a_root_admins_limit(
+def test_tenant_cannot_move_a_repository_under_a_root_admins_limit_despite_an_equal_rule(
     admin, writer, user, team, app
 ):
     new = f"{team[:-1]}-new/"

@@ -55,7 +55,9 @@ def example(name):
 
 
 @pytest.mark.parametrize("name", RESTRICTIONS)
-def test_restriction_round_trips_and_a_newer_kind_needs_a_cluster_level(api, admin, team, name):
+def test_each_restriction_is_listed_as_set_and_newer_kinds_require_a_cluster_level(
+    api, admin, team, name
+):
     commands = api.under_test.core.commands
     since = len(commands)
 

@@ -36,7 +36,9 @@ def test_api_refuses_branch_and_tag_names_that_git_refuses(api, admin, team, app
 
 
 @pytest.mark.parametrize("name", ["HEAD/x", "x" * 251, "é" * 130 + "/a"])
-def test_no_branch_gets_a_name_that_a_clone_cannot_hold(api, admin, app, tmp_path, name):
+def test_api_refuses_to_create_a_branch_whose_name_would_break_git_clone(
+    api, admin, app, tmp_path, name
+):
     with pytest.raises(InvalidArgument, match="git allows no"):
         commit(admin, app, name)
     for longest in ("x" * 250, "HEADS/x"):
@@ -53,7 +55,9 @@ def test_pushed_branch_with_a_leading_dash_can_be_changed_deleted_and_restored(a
 
 
 @pytest.mark.parametrize("name", BREAKING.values(), ids=BREAKING)
-def test_a_ref_that_breaks_clones_is_refused_unless_it_exists(api, admin, app, work, push, name):
+def test_new_ref_name_that_breaks_clones_is_refused_but_an_existing_one_stays_usable(
+    api, admin, app, work, push, name
+):
     url = api.under_test.url(app)
     [reason] = push(f"main:{name}", "main:refs/heads/good").values()
     assert reason.startswith("git allows no")

@@ -80,7 +80,7 @@ def test_multi_part_push_of_unportable_ref_names_gets_one_warning(warning):
     assert WARNING in warning(*(f"main:refs/heads/a>{n}" for n in range(50)))
 
 
-def test_the_api_warns_of_the_refs_that_it_creates(warned, app, work):
+def test_api_warns_of_unportable_ref_names_only_when_it_creates_them(warned, app, work):
     client, got = warned
     client.operations.create_branch(app, "Other", "main")
     assert WARNING in got.pop()

@@ -28,7 +28,7 @@ REFS = "heads/main heads/main2 heads/x/main heads/release/1/é tags/main tags/v1
         ("*", REFS),
     ],
 )
-def test_rule_pattern_matches_the_expected_refs(pattern, matched):
+def test_rule_pattern_selects_branches_and_tags_by_name_or_glob(pattern, matched):
     refs = compile_patterns(checked_pattern(pattern), with_tags=True)
     assert [ref for ref in REFS.split() if refs.match(f"refs/{ref}".encode())] == matched.split()
 
@@ -93,7 +93,9 @@ def test_a_new_rule_in_the_syntax_of_another_tool_is_refused(admin, app, pattern
 @pytest.mark.parametrize(
     ("branch", "pattern"), [("main", "master"), ("master", "main"), ("main", "refs/heads/master")]
 )
-def test_a_rule_that_confuses_main_and_master_is_refused(api, admin, team, work, branch, pattern):
+def test_rule_for_main_where_the_branch_is_master_or_vice_versa_needs_the_replace_option(
+    api, admin, team, work, branch, pattern
+):
     work.commit("first")
     work.git("push", api.under_test.url(app := f"{team}app"), f"main:refs/heads/{branch}")
     with pytest.raises(errors.ApiError, match=f"which has '{branch}'") as refused:
@@ -233,7 +235,9 @@ def test_rule_listing_includes_parent_folders_and_follows_a_rename(admin, writer
     assert deleted.repository_id not in paths(admin, "/")
 
 
-def test_a_new_user_or_group_is_told_what_its_name_inherits(api, admin, team, user, tmp_path):
+def test_adding_a_user_or_group_lists_existing_rules_and_grants_for_that_name(
+    api, admin, team, user, tmp_path
+):
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
     name, group = f"new-{team[:-1]}", f"@{team[:-1]}"
     admin.rules.set(team, "main", pushers=[name, group])
@@ -246,7 +250,9 @@ def test_a_new_user_or_group_is_told_what_its_name_inherits(api, admin, team, us
     assert "inherits" not in run("user", "group", "add", group, f"{name}2").stderr
 
 
-def test_a_removed_users_namesake_gets_the_push_rights_only_on_request(api, admin, team, tmp_path):
+def test_adding_a_removed_user_again_needs_the_inherit_flag_if_a_rule_still_names_it(
+    api, admin, team, tmp_path
+):
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
     pusher, other = f"pusher-{team[:-1]}", f"other-{team[:-1]}"
     admin.rules.set(team, "main", pushers=[pusher])

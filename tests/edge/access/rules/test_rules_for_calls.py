@@ -206,7 +206,9 @@ def test_only_writers_can_see_a_rules_allowed_pushers(api, admin, team, app, wor
         admin.imports.from_bundle(new, tmp_path / "bundle")
 
 
-def test_head_is_under_the_rules_of_its_branch(admin, writer, app, work):
+def test_moving_head_off_a_protected_branch_is_refused_as_that_branchs_rule_says(
+    admin, writer, app, work
+):
     admin.rules.set(app, "main", no_force=True, pushers="admin")
     with denied("by this user"):
         writer.refs.set_default_branch(app, "other")

@@ -225,7 +225,7 @@ def test_push_that_loses_the_race_to_create_gets_no_first_push_exemption(
 
 
 @pytest.mark.parametrize("other_push", ["none", "earlier", "meanwhile"])
-def test_multi_part_push_keeps_the_first_push_exemption_only_if_it_came_first(
+def test_multi_part_push_may_create_a_replace_ref_only_if_it_is_the_repositorys_first_push(
     api, admin, team, work, push, after_job, other_push
 ):
     admin.rules.set(team, "main", no_force=True)

@@ -151,7 +151,9 @@ def test_restore_over_a_since_lowered_limit_is_refused_with_the_config_key(
 @pytest.mark.parametrize(
     "rule", [{"max_file_bytes": 10}, {"max_total_bytes": 10}, {"max_repositories": 1}], ids=str
 )
-def test_rules_and_quotas_apply_and_another_folder_is_offered(site, work, path, rule):
+def test_restore_refused_by_a_rule_or_quota_suggests_another_path_and_succeeds_there(
+    site, work, path, rule
+):
     app = f"{path}/app"
     work.commit("large", {"large": os.urandom(1000)})
     site.push(work, app)

@@ -100,7 +100,9 @@ def test_restored_copy_has_exactly_the_state_at_the_chosen_time(site, tmp_path, 
 
 
 @pytest.mark.parametrize(("branch", "head"), [("", b"dev"), ("unborn", b"unborn")])
-def test_an_empty_repository_keeps_its_kind_of_head(site, work, app, branch, head):
+def test_restored_empty_repository_picks_its_default_branch_as_the_original_would(
+    site, work, app, branch, head
+):
     site.client.repositories.create(app, default_branch=branch)
     then, at = site.picture(app), site.moment()
     site.client.repositories.delete(app)
@@ -239,7 +241,9 @@ def test_a_renamed_folder_is_rolled_back(site, path, app, oids):
     assert site.picture(new) == then
 
 
-def test_a_plan_for_a_moved_folder_tells_where_a_renamed_repository_is(site, path, app, oids):
+def test_dry_run_after_folder_and_repository_renames_suggests_a_working_rollback_command(
+    site, path, app, oids
+):
     site.client.rules.set(f"{path}/", "main", no_delete=True)
     site.client.rules.set(f"{path}/", "gone", no_delete=True)
     at, then, moved = site.moment(), site.picture(app), f"{path}-new"
@@ -487,7 +491,7 @@ def test_restore_obeys_grants_and_rules_and_lists_those_that_it_does_not_copy(
 @pytest.mark.parametrize(
     "barred", ["before", "later", "later, then deleted", "later, then renamed"]
 )
-def test_a_private_repository_in_a_public_folder_is_never_readable(
+def test_restored_copy_of_a_private_repository_in_a_public_folder_is_private_throughout(
     site, path, app, oids, barred, monkeypatch
 ):
     access, reader = site.client.access, add_user(site.api, "read", f"{path}/").user
@@ -536,7 +540,7 @@ def test_the_copy_of_a_private_subfolder_is_as_private_as_it_was(site, path):
 
 
 @pytest.mark.parametrize("role", ["write", "admin"])
-def test_a_grant_of_none_for_the_caller_or_a_removed_user_stops_no_restore(
+def test_restore_succeeds_and_skips_none_grants_for_the_caller_and_for_a_removed_user(
     site, path, app, oids, role
 ):
     caller, removed = add_user(site.api, role, f"{path}/"), add_user(site.api).user

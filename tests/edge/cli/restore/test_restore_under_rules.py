@@ -119,7 +119,7 @@ def test_a_dry_run_tells_a_reader_that_it_cannot_write(site, path, app, oids):
         ({"pushers": ["@maintainers"]}, "HEAD", "update by this user"),
     ],
 )
-def test_a_dry_run_refuses_a_rollback_as_the_node_does(
+def test_dry_run_of_a_rollback_that_breaks_a_rule_prints_the_same_refusal_as_the_server(
     site, path, app, oids, monkeypatch, rule, ref, what
 ):
     for name in (MAIN, "refs/tags/v1", "refs/heads/other"):

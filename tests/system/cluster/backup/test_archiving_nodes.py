@@ -167,7 +167,7 @@ def test_an_archiver_that_is_killed_at_any_failpoint_loses_nothing(tmp_path):
         demo.cli("backup", "verify", "--all")
 
 
-def test_backup_needs_an_override_only_to_start_unencrypted_or_write_to_an_emptied_folder(tmp_path):
+def test_unencrypted_first_backup_and_backup_to_an_emptied_folder_fail_unless_overridden(tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     options = f"--set=backup.url={first.as_uri()}", "--set=backup.allow_unencrypted=false"
     with Demo(tmp_path / "demo", *options, nodes=1) as demo:

@@ -358,7 +358,7 @@ def test_a_node_does_not_start_from_a_damaged_vital_file(site, chance, tmp_path,
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.expects_traceback("CURRENT|Input/output error")
-def test_damaged_vital_file_on_a_running_node_loses_no_push_and_the_advice_works(
+def test_running_node_with_a_damaged_vital_file_says_what_to_do_and_recovers_once_wiped(
     site, chance, fault
 ):
     name = VICTIMS[(SEED + FAULTS.index(fault) + 1) % 2]

@@ -195,7 +195,9 @@ def test_if_all_voters_are_damaged_they_copy_the_state_of_the_one_the_operator_a
 
 
 @pytest.mark.slow
-def test_state_mismatch_is_repaired_once_the_wrong_state_is_moved_aside(demo, work, path, tmp_path):
+def test_diverged_node_is_repaired_after_the_operator_moves_its_state_database_away(
+    demo, work, path, tmp_path
+):
     stop(demo, "n3")
     demo.restart("n3", **planted(tmp_path / "bug", WRONG_APPLY))
     wait_until_ready(demo, "n3")

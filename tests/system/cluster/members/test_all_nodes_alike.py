@@ -124,7 +124,9 @@ def test_restoring_machines_from_snapshots_loses_no_push_of_either_diverged_hist
 
 @pytest.mark.slow
 @pytest.mark.expects_traceback("is committed with term")
-def test_a_node_with_pushes_that_a_restored_majority_lacks_keeps_them(own_cluster, work, tmp_path):
+def test_node_with_pushes_lost_by_a_rolled_back_majority_stops_serving_and_can_export_them(
+    own_cluster, work, tmp_path
+):
     demo = own_cluster
     push(demo, work, "n1", "first")
     kill_all(demo)

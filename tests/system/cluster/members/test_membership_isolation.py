@@ -28,7 +28,9 @@ NAMES = ["n1", "n2", "n3"]
 
 
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here (unshare --mount)")
-def test_new_node_is_promoted_only_once_it_has_disk_space(tmp_path: Path, work: WorkTree) -> None:
+def test_new_node_with_a_full_disk_stays_a_learner_and_becomes_a_voter_once_it_has_space(
+    tmp_path: Path, work: WorkTree
+) -> None:
     with Demo(tmp_path / "demo", base_port=free_base_port(4)) as demo:
         work.commit("large", {"data": os.urandom(10 * MIB).hex()})
         work.git("push", "-q", demo.url("n1", PATH), "main")

@@ -446,7 +446,7 @@ def test_consolidated_pack_that_lacks_an_object_is_refused_by_follower_and_leade
     assert before < check_replicas(demo, path, node)
 
 
-def test_stale_pack_replacement_is_refused_with_packs_changed(
+def test_consolidation_proposed_after_its_packs_were_already_replaced_is_refused(
     cluster: Demo, work: WorkTree
 ) -> None:
     demo, path = cluster, "upkeep/stale"

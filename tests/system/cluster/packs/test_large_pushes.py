@@ -81,7 +81,9 @@ def test_the_peers_keep_nothing_of_a_failed_push(cluster, path, end):
 
 
 @pytest.mark.parametrize("victim", ["leader", "follower"])
-def test_a_push_outlives_a_peer_that_dies_midway(reused_cluster, path, victim):
+def test_push_succeeds_when_the_leader_or_another_peer_is_killed_during_the_upload(
+    reused_cluster, path, victim
+):
     cluster = reused_cluster
     node, leader, other = roles(cluster)
     dying = leader if victim == "leader" else other

@@ -94,7 +94,7 @@ def peaks_mib(demo: Demo) -> dict[str, int]:
     return peaks
 
 
-def test_lfs_file_identical_to_a_pack_is_verified_forked_and_purged_separately(
+def test_lfs_file_with_the_same_bytes_as_a_pack_is_repaired_and_purged_independently_of_it(
     cluster: Demo, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     work.commit("first", {"file": os.urandom(200_000)})

@@ -66,7 +66,7 @@ def test_a_damaged_pack_is_found_and_healed(
     assert pack.read_bytes() == good
 
 
-def test_verify_finds_damage_on_a_node_that_restarts_during_its_pass(
+def test_verify_repairs_a_damaged_pack_although_its_node_restarts_during_the_check(
     reused_cluster: Demo, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     demo = reused_cluster

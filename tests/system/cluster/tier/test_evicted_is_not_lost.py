@@ -135,7 +135,9 @@ def test_raw_download_archive_merge_and_fork_reload_evicted_lfs_files_from_the_t
         client.tier.evict(path)
 
 
-def test_forks_undeletions_checks_and_new_nodes_load_no_evicted_pack(demo, client, work, tmp_path):
+def test_fork_undelete_verify_and_rejoin_download_no_evicted_pack_from_the_tier(
+    demo, client, work, tmp_path
+):
     repositories = client.repositories
     push(demo, work, "cold")
     work.git("tag", "--annotate", "--message=first", "v1")

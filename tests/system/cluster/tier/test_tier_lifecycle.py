@@ -100,7 +100,9 @@ def test_export_and_recovery_keep_evicted_data_and_only_the_new_cluster_may_expi
 
 
 @pytest.mark.slow
-def test_trial_restore_leaves_the_tier_unchanged_and_a_real_one_takes_over_expiry(tmp_path, work):
+def test_trial_restore_leaves_the_tier_unchanged_and_a_real_one_moves_expiry_to_its_cluster(
+    tmp_path, work
+):
     tier, source = tmp_path / "tier", ["--restore-from", str(tmp_path / "backup")]
     with Demo(tmp_path / "old", *stores(tmp_path), nodes=1) as old:
         fill(old, work, "app")

@@ -46,7 +46,9 @@ def readme_steps(demo):
     return f"    {script} && git -C hello-again log -1\n"
 
 
-def test_the_guide_works_again_after_it_added_two_nodes(tmp_path, monkeypatch):
+def test_demo_restarted_after_adding_two_nodes_prints_a_guide_that_still_works(
+    tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     demo = Demo(tmp_path / "demo", base_port=free_base_port(5))
     voters = dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), "voter")

@@ -209,7 +209,7 @@ def test_login_does_not_prompt_if_the_system_trusts_the_ca(site, person, platfor
     assert "alice at" in person.run("quorepo whoami; quorepo logout")
 
 
-def test_single_sign_on_refreshes_once_for_all_processes(site, person, monkeypatch):
+def test_concurrent_processes_refresh_a_single_sign_on_token_only_once(site, person, monkeypatch):
     log_in, look_around, _, _ = page(site)
     with single_sign_on(site) as provider:
         assert "access_denied" in person.run(log_in, 1, gave="y", Open=provider.deny)

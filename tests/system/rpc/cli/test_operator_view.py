@@ -92,7 +92,9 @@ def test_repositories_are_created_listed_shown_and_deleted(cluster: Demo, work: 
     assert refs_of(cluster.url("n2", "operator/made"))["refs/heads/main"] == oid
 
 
-def test_a_node_without_the_cas_key_says_what_to_do_for_a_join_token(cluster: Demo) -> None:
+def test_join_token_request_to_a_node_without_the_ca_key_fails_and_names_an_alternative(
+    cluster: Demo,
+) -> None:
     """The demo's CA stays with the demo."""
     refused = cluster.cli("node", "token", "--node", "n4", check=False)
     assert refused.returncode == 1

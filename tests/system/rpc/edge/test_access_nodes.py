@@ -273,7 +273,7 @@ def test_unreachable_node_is_reported_as_behind_and_a_wiped_node_gets_users_by_s
     wait_for_status(demo, "n3", revoked.token, 401)
 
 
-def test_health_and_user_removal_consider_the_tokens_file_of_each_node(demo):
+def test_differing_tokens_files_are_reported_and_a_user_listed_in_one_cannot_be_disabled(demo):
     file = demo.directory / "secrets/tokens-of-n2"
     shutil.copy(demo.directory / "secrets/tokens", file)
     digest = token_digest(demo.token).hex()

@@ -88,7 +88,7 @@ class Race:
 
 
 @pytest.mark.timeout(1800)
-def test_folder_moves_lose_no_repository_and_make_none_public(tmp_path, work):
+def test_folder_moves_during_node_faults_lose_no_repository_and_make_none_public(tmp_path, work):
     with Demo(tmp_path / "demo", *OPTIONS) as demo, linearizable(demo) as admin:
         folders = [f"acme/{number}/" for number in range(ROUNDS + 1)]
         users = [admin.users.add(f"user-{number}").user for number in range(USERS * ROUNDS)]

@@ -541,7 +541,9 @@ def test_every_credential_gets_the_same_access_with_and_without_fronts(node, wor
         assert served("n1", *credential) == served("n2", *credential), (kind, credential[1])
 
 
-def test_the_edge_serves_and_reports_while_fronts_cannot_reach_it(node, work, path):
+def test_edge_process_serves_pushes_itself_and_logs_an_error_while_fronts_cannot_reach_it(
+    node, work, path
+):
     relay = node.demo.core_socket("n1").with_name("relay.sock")
     node.push(work, path)
     kept, refusals = node.connect(), node.metric(series := 'http_requests_total{status="503"}')
@@ -618,7 +620,9 @@ def test_per_user_lfs_download_limit_is_shared_by_all_fronts(node):
     assert node.metric('git_requests_in_flight{service="lfs"}') in (5, 6)
 
 
-def test_equal_clones_at_different_fronts_are_built_once(node, work, path):
+def test_identical_clones_through_different_front_processes_build_the_pack_only_once(
+    node, work, path
+):
     for name in "ab":
         head = node.push(work, path, {name: os.urandom(MIB)})
     builds = node.metric("fetch_build_seconds_count")
@@ -628,7 +632,9 @@ def test_equal_clones_at_different_fronts_are_built_once(node, work, path):
     assert node.metric("fetch_build_seconds_count") == builds + 1
 
 
-def test_an_erasure_reaches_the_caches_of_every_front(node, work, path):
+def test_erased_commit_is_no_longer_served_by_any_front_process_that_had_cached_it(
+    node, work, path
+):
     first, leaked = node.push(work, path), node.push(work, path, {"key": os.urandom(100_000)})
     connections = node.at_each_front()
 
@@ -674,7 +680,7 @@ def test_metrics_audit_top_cancel_and_profile_cover_the_fronts(node):
     assert 'process_cpu_seconds_total{process="front-2"}' in node.demo.metrics("n1")
 
 
-def test_the_edge_gets_the_clients_address_whatever_the_client_claims(node, work, path):
+def test_audit_records_the_real_client_address_despite_forged_forwarding_headers(node, work, path):
     node.push(work, path)
     claims = {"X_Forwarded_For": "192.0.2.1", "X_Real_IP": "192.0.2.1"}
     for relayed in ({}, {"Expect": "100-continue"}):
@@ -782,7 +788,7 @@ def test_a_front_that_dies_fails_only_its_own_connections(node):
     assert victim not in node.at_each_front()
 
 
-def test_the_edge_serves_while_all_fronts_hang(node):
+def test_edge_process_serves_clients_itself_while_all_front_processes_hang(node):
     with standing_still(node.pids()):
         assert node.large_head.encode() in next(node.begin(COMMIT))
         eventually(lambda: node.metric('fronts{state="up"}') == 0)

@@ -18,7 +18,7 @@ STORAGE = 1
 CLIENTS, COMMITS = 6, 6
 
 
-def test_concurrent_pushes_to_refs_land_add_each_commit_once_despite_a_leader_kill(
+def test_concurrent_pushes_to_the_land_ref_put_each_commit_on_main_once_despite_leader_kill(
     tmp_path: Path, work: WorkTree
 ) -> None:
     key = tmp_path / "key"

@@ -32,7 +32,9 @@ def test_lfs_files_pushed_to_one_node_are_cloned_from_another(
     assert files_in(clone)["a.bin"] == old
 
 
-def test_migrated_history_is_pushed_and_a_download_resumes(cluster, tmp_path, path):
+def test_history_converted_by_git_lfs_migrate_can_be_pushed_and_a_partial_download_resumes(
+    cluster, tmp_path, path
+):
     work, content = LfsTree(tmp_path / "work"), os.urandom(1_000_000)
     work.commit("plain", {"movie.raw": content})
     work.git("lfs", "migrate", "import", "--yes", "--include=*.raw")

@@ -42,7 +42,7 @@ def wait_until_it_serves(demo: Demo, node: str) -> None:
     )  # fmt: skip
 
 
-def test_every_write_is_applied_once_and_seen_by_all_watchers(
+def test_writes_apply_once_and_reach_all_watchers_while_nodes_and_processes_are_killed(
     own_cluster: Demo, tmp_path: Path
 ) -> None:
     demo = own_cluster

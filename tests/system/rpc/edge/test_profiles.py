@@ -81,7 +81,7 @@ def test_profile_command_shows_every_process_of_another_node(demo, tmp_path):
     assert (again.returncode, "exists" in again.stderr) == (2, True)
 
 
-def test_workers_that_end_and_start_meanwhile_are_in_the_profile(demo, work, path):
+def test_profile_includes_workers_that_die_or_start_while_it_is_recorded(demo, work, path):
     work.commit("First", {"file": "text"})
     work.git("push", demo.url("n2", path), "HEAD:refs/heads/main")
     work.commit("Second", {"file": "more"})

@@ -72,7 +72,7 @@ def test_atomic_push_is_all_or_nothing(cluster: Demo, work: WorkTree, path: str)
 
 
 @pytest.mark.parametrize(("first", "second"), [("a", "a/b"), ("a/b", "a"), ("a/b/c", "a/b")])
-def test_a_ref_and_a_folder_of_the_same_name_conflict(
+def test_push_is_refused_if_one_branch_name_would_be_a_directory_prefix_of_another(
     cluster: Demo, work: WorkTree, path: str, first: str, second: str
 ) -> None:
     url = cluster.url("n1", path)

@@ -125,7 +125,7 @@ def test_point_in_time_reads_give_the_same_response_on_every_node(
 
 
 @pytest.mark.parametrize("name", REFUSE_AT_LEAST)
-def test_at_least_consistency_is_refused_for_calls_without_a_single_repository(
+def test_consistency_at_least_option_is_refused_unless_the_call_targets_one_repository(
     cluster: Demo, channels: Channels, name: str
 ) -> None:
     at_least = write(cluster, channels, name)

@@ -9,7 +9,9 @@ from support.waiting import eventually
 pytestmark = pytest.mark.system
 
 
-def test_the_link_of_the_demo_signs_in_on_every_node(reused_cluster):
+def test_sign_in_link_printed_by_the_demo_starts_a_browser_session_valid_on_every_node(
+    reused_cluster,
+):
     demo = reused_cluster
     link = eventually(lambda: re.search(r"http://(\S+)(/-/sign-in\S+)", demo.output()))
     assert demo.token not in link[0]

@@ -25,7 +25,9 @@ def clone(demo, node, target):
     return git("clone", "--quiet", demo.url(node, PATH), str(target)).stderr
 
 
-def test_the_last_node_serves_clones_until_a_majority_is_back(demo, work, tmp_path):
+def test_node_without_a_majority_serves_clones_with_a_staleness_warning_and_refuses_pushes(
+    demo, work, tmp_path
+):
     oid = work.commit("first")
     work.git("push", "--quiet", demo.url("n1", PATH), "main")
     assert refs_of(demo.url("n3", PATH))["refs/heads/main"] == oid

@@ -63,7 +63,9 @@ def led(**values):
         ({"survey": {"size_bytes": 1}, **led(progress={"begun_ms": DAY_MS})}, "unverified"),
     ],
 )
-def test_backup_status_reports_the_expected_problems(leader, kinds):
+def test_backup_status_reports_a_lagging_failing_mismatched_gapped_or_unverified_archive(
+    leader, kinds
+):
     found = [one.kind for one in backup_status(cluster(**leader), CONFIG).problems]
     assert found == [f"backup_{kind}" for kind in kinds.split()]
     assert set(found) <= set(Kind)
@@ -80,7 +82,9 @@ def test_failed_verification_advises_cluster_verify_and_then_a_new_base_backup()
     ("held_s", "is_short", "is_told"),
     [(0, True, False), (600, False, False), (600, True, True), (4000, False, True)],
 )
-def test_base_backup_that_delays_the_sweep_is_reported_as_backlog(held_s, is_short, is_told):
+def test_base_backup_that_delays_the_sweep_is_reported_as_a_backup_backlog_problem(
+    held_s, is_short, is_told
+):
     space = SimpleNamespace(low=lambda: is_short)
     feed = archive_feed(FeedSettings(URL, 1000), None, [], space, "", sweep_held_s=lambda: held_s)
     status = backup_status(cluster(sweep_held_ms=feed.describe().sweep_held_ms), CONFIG)

@@ -26,7 +26,9 @@ def each_flip(file):
 
 
 @pytest.mark.parametrize("name", ["node.json", "boots.json", "standing.json"])
-def test_bit_flip_in_an_identity_boot_or_fence_file_is_harmless_or_fatal(tmp_path, name):
+def test_bit_flip_in_an_identity_boot_or_fence_file_is_fatal_or_leaves_the_values_intact(
+    tmp_path, name
+):
     replica_id = NodeIdentity.open(tmp_path, "n1").replica_id
     FenceRecord("cluster", "file:///archive", 1).save(tmp_path)
     read = {

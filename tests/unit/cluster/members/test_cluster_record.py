@@ -141,7 +141,9 @@ async def test_bootstrap_waits_until_the_cluster_config_map_is_readable(
     await asyncio.wait_for(asyncio.gather(*tasks), PATIENCE_S)
 
 
-async def test_empty_founders_join_a_restored_node(pods: Pods, api: Api, tmp_path: Path) -> None:
+async def test_founders_with_wiped_disks_join_the_cluster_of_a_node_restored_from_backup(
+    pods: Pods, api: Api, tmp_path: Path
+) -> None:
     await asyncio.gather(*pods.start(*ADDRESSES))
     await pods.lose_founders()
     api.token = "nobody needs the API"
@@ -182,7 +184,7 @@ async def test_member_writes_the_cluster_record_again_into_a_recreated_config_ma
     keeper.cancel()
 
 
-async def test_ca_certificate_is_read_from_the_record(api: Api, tmp_path: Path) -> None:
+async def test_ca_certificate_is_read_from_the_cluster_config_map(api: Api, tmp_path: Path) -> None:
     api.objects[RECORD]["data"] = {"cluster-id": "c1", "ca.pem": "the first CA"}
     record = KubernetesRecord("git-cluster", tmp_path / "ca.pem")
     await record.read()

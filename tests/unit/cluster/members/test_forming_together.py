@@ -139,7 +139,9 @@ async def test_nodes_with_wiped_disks_refuse_to_form_a_second_cluster(machines: 
     assert not any(formation.identity.formed for formation in machines.running.values())
 
 
-async def test_a_node_bootstraps_once(machines: Machines) -> None:
+async def test_bootstrap_node_keeps_its_cluster_on_restart_and_refuses_to_start_after_a_wipe(
+    machines: Machines,
+) -> None:
     first = await machines.start("n1", expect=0, contacts=(), bootstrap=True)
     await machines.stop("n1")
     again = await machines.start("n1", expect=0, contacts=(), bootstrap=True)

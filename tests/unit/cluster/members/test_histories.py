@@ -37,7 +37,9 @@ AFTER_SNAPSHOT = LogSummary({2: EntryStamp(1, 2, is_exact=False)}, 2)
         (AFTER_SNAPSHOT, trail("11 22"), DIFFERENT),
     ],
 )
-def test_two_logs_are_compared_by_terms_and_times(one, other, expected):
+def test_entry_terms_and_times_show_if_two_logs_match_diverge_or_have_an_overwritten_tail(
+    one, other, expected
+):
     restored = DIFFERENT if expected == REPLACED else expected
     for pair in itertools.permutations((one, other)):
         assert compare(*pair, may_be_restored=False).relation == expected
@@ -69,7 +71,7 @@ def test_log_counts_as_behind_a_longer_log_unless_the_extra_entries_are_all_noop
     ],
     ids=["later term", "compacted", "replaced no-op"],
 )
-def test_log_with_all_changes_of_the_newest_leader_is_not_behind(own, other):
+def test_log_is_not_behind_a_peer_whose_extra_entries_are_superseded_compacted_or_noops(own, other):
     assert not own.is_behind(other)
 
 

@@ -274,7 +274,7 @@ def test_drained_leader_hands_over_as_soon_as_an_eligible_voter_is_reachable() -
     assert (back.kind, back.target) == ("transfer", "n3@c")
 
 
-def test_undrained_voter_becomes_eligible_while_the_leaders_removal_waits() -> None:
+def test_leader_being_removed_makes_an_undrained_voter_electable_and_hands_over_to_it() -> None:
     """`node remove n1` waited for somebody to take over, and the mark of n2 for its end."""
     waiting = status(drained("n2"), silent=("n3@c",))
     marked = step(waiting, change(REMOVE, ME))

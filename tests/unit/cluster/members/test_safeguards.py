@@ -25,7 +25,9 @@ def status_of(watch):
     return status
 
 
-async def test_new_disk_has_incomplete_safeguards_until_a_member_reports_its_settings(tmp_path):
+async def test_node_on_a_new_disk_disables_sweeps_until_a_member_reports_its_safety_settings(
+    tmp_path,
+):
     new = start(tmp_path, "n2", is_new_disk=True)
     assert read_safeguards(tmp_path / "n2").incomplete
     await new.record_statuses(["n1"], [])
@@ -76,7 +78,9 @@ async def test_new_disk_does_not_wait_for_the_settings_of_a_previous_release_mem
     assert new.in_force() == LAX
 
 
-async def test_damaged_safeguards_file_counts_as_incomplete_until_rewritten(tmp_path):
+async def test_damaged_safeguards_file_means_unknown_settings_until_the_running_node_rewrites_it(
+    tmp_path,
+):
     watch = start(tmp_path, "n2")
     await watch.record_statuses(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
     (tmp_path / "n2" / FILE_NAME).write_bytes(b"\xff" * 100)

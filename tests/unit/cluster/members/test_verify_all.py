@@ -55,7 +55,9 @@ class Members:
         return answer
 
 
-async def test_verify_answers_before_all_states_are_compared(monkeypatch):
+async def test_verify_returns_at_once_and_starts_scrubs_only_after_comparing_the_states(
+    monkeypatch,
+):
     monkeypatch.setattr(member_calls, "_STATUS_TIMEOUT_S", 0)
     members = Members()
 

@@ -86,7 +86,7 @@ def test_fork_and_undelete_of_an_evicted_repository_create_no_folder(replica):
     assert list(replica.layout.state_dir.glob("*/*.git")) == []
 
 
-def test_peeled_tags_survive_fork_and_undelete_and_are_no_eviction_candidates(replica):
+def test_peeled_tags_file_of_an_evicted_repository_survives_forks_and_undeletion(replica):
     (replica.layout.repository(REPOSITORY) / "peeled").write_bytes(b"tags")
     replica.evict(ONE, TWO)
     replica.apply(fork("a"))

@@ -100,7 +100,7 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
     disk.close()
 
 
-def test_apply_writes_the_pack_of_an_entry(disk: Disk) -> None:
+def test_applying_an_entry_writes_its_inline_pack_and_index_to_the_repository(disk: Disk) -> None:
     for number in (1, 2):
         pack, index = disk.paths(number)
         assert (pack.read_bytes(), index.read_bytes()) == (
@@ -186,7 +186,9 @@ def tear(disk: Disk, number: int) -> None:
         path.write_bytes(b"")
 
 
-def test_a_power_cut_after_a_shared_entry_loses_none_of_its_packs(disk: Disk) -> None:
+def test_all_inline_packs_of_a_batched_entry_are_restored_from_the_journal_after_a_power_cut(
+    disk: Disk,
+) -> None:
     own = transaction(update("refs/tags/own", 5), packs=[inline(5)])
     stale, good = transaction(update(MAIN, 4, 9)), transaction(update(MAIN, 4, 3))
     entry = disk.log.shared(stale, good, own, packs=[inline(4)])
@@ -331,7 +333,9 @@ def test_packs_are_synced_before_a_snapshot_replaces_the_log(disk: Disk) -> None
         assert failpoints.hit_count("layout.store.before_dir_fsync") == 1
 
 
-def test_change_counter_advances_before_raft_is_notified_of_the_apply(disk: Disk) -> None:
+def test_apply_announces_a_state_change_before_it_reports_the_entry_as_applied_to_raft(
+    disk: Disk,
+) -> None:
     """And with it whoever waits for it, so that nobody finds the state as it was."""
     nobody: Any = None
     told = {"applied": lambda *_: None, "pack_stored": lambda *_: None}
@@ -423,7 +427,7 @@ async def test_entry_with_an_inline_pack_is_appended_at_once_but_a_repack_of_it_
     await gate.close()
 
 
-def test_pack_file_is_required_only_after_the_pack_is_split_from_its_command() -> None:
+def test_command_needs_a_pack_file_only_once_its_inline_pack_is_moved_out_of_it() -> None:
     plain, taken = split_inline_packs(command(push(1)))
     assert pack_needs(command(push(1))) == []
     (need,) = pack_needs(plain)
@@ -500,7 +504,7 @@ async def test_proposal_is_not_applied_if_its_inline_pack_cannot_be_written_to_a
     assert (answer.outcome, answer.reason, host.proposed) == (Outcome.NOT_APPLIED, "disk", [])
 
 
-def test_set_of_expected_inline_packs_is_bounded(
+def test_tracking_of_unapplied_inline_packs_forgets_the_oldest_at_its_size_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nobody tells of them; each refused commit of the API left its digest in memory."""

@@ -151,7 +151,9 @@ def test_background_sweeps_use_a_fiftieth_of_the_time(node):
         pytest.param([(2, True)] * 999, 0, 18, id="never longer than the limit"),
     ],
 )
-def test_writer_waits_only_while_space_can_still_be_freed(node, answers, freed_bytes, waited_s):
+def test_write_on_a_full_disk_waits_only_while_merged_packs_can_still_be_freed(
+    node, answers, freed_bytes, waited_s
+):
     node.answers = iter(answers)
     node.freed_bytes = freed_bytes
     assert node.run_beside(node.merged.reclaim_space(9000)) == pytest.approx(waited_s, abs=0.4)

@@ -342,7 +342,9 @@ async def test_staged_repack_is_acknowledged_only_if_its_pack_is_complete_and_ma
     await setup.checks.close()
 
 
-async def test_prune_is_checked_against_the_refs_of_its_revision(setup: Setup) -> None:
+async def test_prune_passes_only_if_its_pack_matches_what_the_refs_reach_at_its_revision(
+    setup: Setup,
+) -> None:
     log = Log(GROUP)
     store = StateStore.open(setup.layout)
     try:
@@ -456,7 +458,7 @@ async def test_prune_is_checked_fully_once_and_then_incrementally(setup: Setup) 
         await checks.close()
 
 
-async def test_prune_that_adds_no_pack_is_checked_under_the_digest_of_a_removed_pack(
+async def test_check_request_for_a_prune_without_a_new_pack_must_name_a_pack_that_it_removes(
     setup: Setup,
 ) -> None:
     refs = Refs(setup)
@@ -605,7 +607,7 @@ async def test_replacement_of_evicted_packs_enters_the_log_without_waiting_for_t
     await setup.checks.close()
 
 
-async def test_approval_of_a_replacement_needs_a_voter_that_has_loaded_the_evicted_packs(
+async def test_only_a_voter_loads_evicted_packs_to_check_a_repack_and_it_refuses_a_wrong_one(
     setup: Setup,
 ) -> None:
     checks, wrong = setup.checks, setup.command(setup.merged(setup.digests[:2])).replace_packs

@@ -39,7 +39,9 @@ def kinds(message):
         ),
     ],
 )
-def test_command_may_use_the_disk_reserve_only_in_its_restricting_form(accepted, refused):
+def test_commands_may_use_the_disk_reserve_to_disable_or_remove_but_not_to_enable_or_add(
+    accepted, refused
+):
     assert may_use_reserve(log_pb2.Command(**accepted))
     assert not may_use_reserve(log_pb2.Command(**refused))
 

@@ -400,7 +400,9 @@ def test_sweep_does_not_compact_the_log_if_that_frees_no_file(replica: Replica) 
     assert (replica.sweep(), replica.replica_log.first_index) == (0, 1)
 
 
-def test_a_replaced_pack_that_another_repository_has_stays_there(replica: Replica) -> None:
+def test_sweep_keeps_a_replaced_pack_in_another_repository_that_still_uses_it(
+    replica: Replica,
+) -> None:
     other = "s" * 32
     push(replica, 1)
     replica.stage(1)
@@ -566,7 +568,9 @@ def test_purge_deletes_all_files_once_the_log_can_be_compacted(replica: Replica)
     assert not replica.held.has(GROUP, replaced)
 
 
-def test_a_purged_folder_stays_while_a_replay_could_begin_before_the_purge(replica) -> None:
+def test_purged_repositorys_folder_is_kept_while_the_log_cannot_be_compacted_past_the_purge(
+    replica,
+) -> None:
     push(replica, 1)
     replica.cut()
     delete_and_purge(replica)
@@ -598,7 +602,9 @@ def test_a_deleted_fork_outlives_the_purge_of_its_source(replica: Replica) -> No
     assert replica.stored(shared, "fork")
 
 
-def test_purged_forks_share_one_search_for_a_packs_holders(replica: Replica) -> None:
+def test_sweep_of_several_purged_forks_searches_only_once_for_other_users_of_their_pack(
+    replica: Replica,
+) -> None:
     push(replica, 1)
     for name in ("one", "two", "three"):
         replica.commit(log_pb2.ForkRepository(repository_id=name, source_id=REPOSITORY))
@@ -664,7 +670,7 @@ def test_low_disk_space_frees_merged_packs_but_not_pruned_packs(replica: Replica
     assert not replica.held.has(GROUP, pack(1).digest)
 
 
-def test_pack_whose_removal_was_truncated_from_the_history_counts_as_pruned(
+def test_replaced_pack_is_not_freed_early_if_the_history_no_longer_shows_it_was_merged(
     replica: Replica,
 ) -> None:
     merge_and_prune(replica)
@@ -738,7 +744,7 @@ def test_erasure_does_not_end_the_retention_of_a_forks_packs(replica: Replica) -
     assert not replica.kept_aside(shared)
 
 
-def test_evicted_repository_is_swept_without_retention_and_later_log_entries_are_kept(
+def test_evicted_repository_is_deleted_as_soon_as_no_member_needs_its_earlier_log_entries(
     replica: Replica,
 ) -> None:
     digest = replica.stage(1)
@@ -800,7 +806,7 @@ async def test_a_finished_eviction_costs_later_sweeps_no_sync_of_the_state(repli
     settle.assert_not_awaited()
 
 
-async def test_member_counts_as_blocking_a_deletion_only_if_it_pins_an_entry_with_the_pack(
+async def test_compacting_the_log_past_a_pack_reports_a_pin_only_if_it_covers_the_packs_entry(
     replica: Replica,
 ):
     digest = push(replica, 1)
@@ -857,7 +863,7 @@ def make_due(replica: Replica, kind: str) -> dict[str, Any]:
         ("erased", ""),
     ],
 )
-def test_each_kind_of_file_is_kept_only_for_the_reasons_that_apply_to_it(
+def test_deletion_pause_base_backup_and_lagging_member_each_keep_only_certain_kinds_of_files(
     replica: Replica, tmp_path: Path, kind, holds, hold
 ):
     arguments = make_due(replica, kind)
@@ -981,7 +987,9 @@ def test_nothing_is_deleted_if_the_final_check_cannot_read_all_new_entries(repli
     assert replica.staged(digest)
 
 
-def test_file_staged_again_since_the_scan_is_not_even_renamed(tmp_path, monkeypatch):
+def test_sweep_neither_renames_nor_deletes_a_file_that_was_staged_again_after_its_scan(
+    tmp_path, monkeypatch
+):
     (path := tmp_path / "pack").write_text("old")
     found = sweep.with_inodes(path)
     (new := tmp_path / "new").write_text("new")

@@ -127,7 +127,9 @@ async def send_until_received(one, two, term):
 
 
 @pytest.mark.parametrize("end", [FrameWriter, FrameReader])
-async def test_a_connection_that_keeps_breaking_is_avoided_and_retried(pair, clock, caplog, end):
+async def test_raft_falls_back_to_grpc_while_its_direct_connection_keeps_breaking_and_retries_it(
+    pair, clock, caplog, end
+):
     one, two = pair
 
     def fail(*_):

@@ -28,7 +28,7 @@ def text_of(metrics: ClusterMetrics) -> str:
     return generate_latest(metrics.registry).decode()
 
 
-def test_group_status_is_published() -> None:
+def test_raft_role_term_indexes_and_replica_lag_are_published_as_metrics() -> None:
     metrics = ClusterMetrics(CollectorRegistry())
     metrics.observe_group(STATUS)
     text = text_of(metrics)

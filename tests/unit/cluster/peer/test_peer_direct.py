@@ -95,7 +95,9 @@ async def test_direct_connection_needs_the_single_use_token_of_its_own_stream(
     assert await closed(await caller("n2").dial("n1", ["127.0.0.1"], port, expected.token))
 
 
-async def test_certificates_are_checked_at_both_ends(lab: Lab) -> None:
+async def test_direct_connection_is_refused_if_the_server_or_client_certificate_is_wrong(
+    lab: Lab,
+) -> None:
     node = await lab.node("n1")
     port = node.transport._direct.port
     with node.transport._direct.expect("n2") as expected:

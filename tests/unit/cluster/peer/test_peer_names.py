@@ -90,7 +90,9 @@ def refusing_port():
         yield holder.getsockname()[1]
 
 
-async def test_raft_returns_to_its_port_when_the_name_resolves_again(pair, dns, refusing_port):
+async def test_raft_switches_to_its_direct_connection_once_the_peers_name_resolves_again(
+    pair, dns, refusing_port
+):
     one, two = pair
     # The Raft port is not at the address that the peer calls from.
     await two.transport._direct.close()

@@ -70,7 +70,9 @@ async def test_staged_pack_is_stored_on_the_receiver(lab: Lab, pack: Pack) -> No
 
 
 @pytest.mark.parametrize("way", ["staged", "fetched"])
-async def test_derived_files_come_with_their_pack(lab, way, monkeypatch):
+async def test_pack_transfer_includes_the_files_derived_from_the_pack_unless_they_are_too_large(
+    lab, way, monkeypatch
+):
     """All but those that are too large for it, which the receiver derives itself."""
     monkeypatch.setattr(derived_files, "_BYTES_MAX", 1_000_000)
     one, two = await lab.node("n1"), await lab.node("n2")
@@ -312,7 +314,7 @@ async def test_concurrent_arrivals_of_one_pack_share_a_transfer(lab: Lab) -> Non
     assert counted(one, "stage_out", "already_held") >= 2
 
 
-async def test_fetch_that_has_received_nothing_yields_to_a_staged_copy(
+async def test_stalled_fetch_completes_when_a_peer_sends_the_same_pack_unasked(
     lab: Lab, monkeypatch
 ) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")

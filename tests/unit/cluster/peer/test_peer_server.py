@@ -91,7 +91,7 @@ async def test_unknown_method_gets_unimplemented(lab: Lab) -> None:
         assert (await call.code()).name == "UNIMPLEMENTED"
 
 
-async def test_node_calls_reach_the_handler(lab: Lab) -> None:
+async def test_identify_rejoin_and_status_calls_from_a_peer_are_answered(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     request = peer_pb2.IdentifyRequest(node="n2", replica_id="n2@d1")
     answer = await two.clients.identify(one.peer, request, 5.0)

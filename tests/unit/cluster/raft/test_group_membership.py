@@ -38,7 +38,7 @@ def promote(cluster: Cluster, leader: Node, replica_id: str) -> None:
     assert cluster.result(cluster.change(leader, replicas)).outcome is Outcome.APPLIED
 
 
-def test_learner_follows_the_log_and_is_not_counted() -> None:
+def test_learner_replicates_the_log_but_does_not_count_toward_the_commit_majority() -> None:
     cluster, leader = moving(1)
     cluster.apply(leader, "before")
     learner = add_learner(cluster, leader, "n3@1")
@@ -52,7 +52,7 @@ def test_learner_follows_the_log_and_is_not_counted() -> None:
     assert verdict.outcome is Outcome.UNKNOWN
 
 
-def test_learner_becomes_a_voter_and_counts() -> None:
+def test_promoted_learner_counts_toward_the_commit_majority() -> None:
     cluster, leader = moving(2)
     learner = add_learner(cluster, leader, "n3@1")
     cluster.run(0.5)

@@ -104,7 +104,7 @@ def test_follower_finds_a_pack_that_arrives_without_a_notification() -> None:
     cluster.run_until(lambda: proposed.verdict is not None, 1.0)
 
 
-def test_leader_resends_at_once_when_the_packs_arrived() -> None:
+def test_follower_that_waited_for_a_pack_catches_up_at_once_when_the_pack_arrives() -> None:
     cluster = Cluster(6)
     leader = cluster.wait_for_leader()
     slow, other = followers_of(cluster, leader)

@@ -35,7 +35,7 @@ def test_entry_gets_its_timestamp_from_the_leader() -> None:
     assert times[2] > 0
 
 
-def test_without_a_leader_nothing_is_applied() -> None:
+def test_proposal_before_any_election_is_reported_as_not_applied_for_lack_of_a_leader() -> None:
     cluster = Cluster(3)
     cluster.run(0.1)
     verdict = cluster.apply(cluster.nodes["n0@1"], "too early")
@@ -110,7 +110,7 @@ def test_proposal_that_expired_in_the_queue_is_never_appended() -> None:
     assert raft.log.last_index == last_index
 
 
-def test_forward_reply_after_the_entry_was_applied_leaves_the_outcome_unknown() -> None:
+def test_forwarded_proposal_applied_before_the_leaders_reply_has_an_unknown_outcome() -> None:
     cluster = Cluster(42)
     leader = cluster.wait_for_leader()
     index = cluster.apply(leader, "x").index

@@ -151,7 +151,7 @@ def test_follower_read_succeeds_without_the_third_voter() -> None:
     assert not raft.reads._rounds
 
 
-def test_read_index_request_confirms_the_leader_only_for_its_own_reads() -> None:
+def test_followers_read_index_request_confirms_leadership_only_for_that_followers_reads() -> None:
     """Another replica's reads, and the leader's own, may have begun after it was sent."""
     cluster = Cluster(33)
     leader = cluster.wait_for_leader()

@@ -72,7 +72,7 @@ def test_commit_index_never_passes_the_last_entry_matched_with_the_leader() -> N
     assert node.group().engine.commit_index == 2
 
 
-def test_append_marked_quiet_is_answered_only_on_a_log_mismatch(
+def test_append_that_asks_for_no_reply_is_answered_only_on_a_log_mismatch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = lone_follower()

@@ -271,7 +271,9 @@ def revert_to_longer_log(cluster, entries):
 
 
 @pytest.mark.parametrize("has_later_term", [False, True])
-def test_a_longer_log_of_an_older_term_does_not_hide_a_forgotten_entry(cluster, has_later_term):
+def test_reverted_replica_that_lost_a_committed_entry_stops_although_its_log_is_longer(
+    cluster, has_later_term
+):
     replaced = replace_first_leader(cluster)
     leader = cluster.leader()
     cluster.heal()
@@ -287,7 +289,7 @@ def test_a_longer_log_of_an_older_term_does_not_hide_a_forgotten_entry(cluster, 
         cluster.run(5)
 
 
-def test_a_longer_log_does_not_hide_a_forgotten_uncommitted_entry():
+def test_reverted_replica_that_lost_an_uncommitted_entry_stops_although_its_log_is_longer():
     cluster = RevertingCluster(voters=5)
     cluster.run(0.3)
     cluster.drops_appends = True  # so that the next leader's no-op gets no majority
@@ -370,7 +372,9 @@ def test_a_replica_that_forgot_its_vote_stops_when_it_meets_that_candidate(clust
         cluster.run(5)
 
 
-def test_a_reverted_follower_of_an_older_release_is_logged_once(cluster, caplog):
+def test_leader_warns_once_if_a_follower_of_an_older_release_forgot_acknowledged_entries(
+    cluster, caplog
+):
     caplog.set_level(logging.WARNING)
     follower = cluster.others[0]
     cluster.older = {follower.replica_id}

@@ -46,7 +46,7 @@ def test_entries_are_not_appended_while_a_snapshot_is_installed() -> None:
     cluster.check_at_rest()
 
 
-def test_a_snapshot_of_a_later_term_raises_the_term_first() -> None:
+def test_follower_adopts_a_snapshots_later_term_when_it_begins_to_install_it() -> None:
     """A replica that heard of the term by the snapshot alone was refused at its next start: its log
     began in a later term than its vote file knew."""
     cluster = Cluster(3)

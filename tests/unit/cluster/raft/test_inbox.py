@@ -54,7 +54,9 @@ def test_incoming_frame_wakes_the_raft_thread_only_once(inbox: Inbox) -> None:
     assert list(inbox._served().wait(0)) == []
 
 
-def test_post_from_another_thread_ends_the_wait(inbox: Inbox) -> None:
+def test_work_posted_by_another_thread_wakes_the_thread_that_waits_on_the_inbox(
+    inbox: Inbox,
+) -> None:
     taken: list[int] = []
 
     def post() -> None:

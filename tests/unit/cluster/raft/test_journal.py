@@ -44,7 +44,9 @@ def free_segments(journal: Journal) -> None:
         pass
 
 
-def test_entries_larger_than_a_segment_are_not_copied_forward_for_ever(tmp_path: Path) -> None:
+def test_freeing_segments_terminates_even_if_entries_are_larger_than_a_segment(
+    tmp_path: Path,
+) -> None:
     """Each copy filled a segment, and was copied out of that: a node did not come to its end."""
     with Journal.open(tmp_path, segment_bytes_max=4096) as journal:
         for index in range(1, 6):
@@ -308,7 +310,9 @@ def test_fsync_time_is_reported(tmp_path: Path) -> None:
         assert seen == [1.0]
 
 
-def test_indexes_may_be_read_from_another_thread(tmp_path: Path) -> None:
+def test_other_thread_never_sees_the_durable_index_above_the_last_index_during_appends(
+    tmp_path: Path,
+) -> None:
     seen: list[tuple[int, int]] = []
     stop = threading.Event()
 

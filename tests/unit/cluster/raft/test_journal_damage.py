@@ -344,7 +344,9 @@ def test_flipped_bit_in_the_last_batch_counts_as_damage_not_as_a_torn_write(tmp_
     assert reopened(tmp_path) is None
 
 
-def test_entries_that_look_like_records_do_not_mislead_recovery(tmp_path: Path) -> None:
+def test_torn_entry_is_truncated_even_if_its_payload_contains_valid_journal_records(
+    tmp_path: Path,
+) -> None:
     """A pusher may put bytes of a segment into an entry; without the place they never pass."""
     path, second, _ = two_batches(tmp_path)
     batch = path.read_bytes()[second : second + BATCH_BYTES]
@@ -411,7 +413,7 @@ def test_half_written_new_segment_is_deleted_at_open(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("torn_bytes", range(40, 700, 40))
-def test_torn_copy_of_an_idle_groups_entries_loses_no_entry(
+def test_all_entries_survive_a_torn_write_while_compaction_moves_them_to_a_new_segment(
     tmp_path: Path, torn_bytes: int
 ) -> None:
     """Found by the simulator (seed 575): a disk got full while a quiet group was copied out of old

@@ -84,7 +84,7 @@ def test_empty_log_starts_with_the_initial_entry_of_pysyncobj(log: GroupLog) -> 
     assert log.durable_index == 1
 
 
-def test_the_founding_entry_is_added_once(tmp_path: Path) -> None:
+def test_reopening_a_new_log_does_not_add_its_initial_entry_again(tmp_path: Path) -> None:
     for _ in range(2):
         with Journal.open(tmp_path / "journal") as journal:
             log = GroupLog(journal, 1, VoteFile(tmp_path / "vote"))

@@ -96,7 +96,9 @@ def test_log_time_jumps_only_if_the_clocks_of_both_voters_jump() -> None:
     assert abs(off_by_s(cluster, leader) - 15 * DAY_S) < SLACK_S
 
 
-def test_leader_that_knows_no_current_voters_clock_uses_former_voters_clocks() -> None:
+def test_leader_clock_jump_does_not_move_log_time_when_the_only_other_voter_was_never_heard() -> (
+    None
+):
     """Its own clock alone would count once the other one is back (seed 880141630145)."""
     cluster, silent, others = begin(10)
     for node in (silent, *others):

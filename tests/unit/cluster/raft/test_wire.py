@@ -135,7 +135,7 @@ def test_sample_messages_cover_every_message_kind_of_the_peer_protocol() -> None
     assert kinds == {field.name for field in declared}
 
 
-def test_no_leader_and_leader_leaving_refusals_are_sent_as_not_leader() -> None:
+def test_refusals_for_a_missing_or_departing_leader_are_encoded_as_the_not_leader_error() -> None:
     for refusal in (Refusal.NO_LEADER, Refusal.LEADER_LEAVING):
         message = {**REFUSED, "error": refusal}
         sent = encode_message(1, {**message, "term": 1, "clock_ms": 1})

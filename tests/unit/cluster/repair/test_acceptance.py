@@ -168,7 +168,7 @@ def check_page(node, layout, number, rng):
 @pytest.mark.parametrize(
     ("seed", "share"), [(0, 0.04), *(pytest.param(n, 1, marks=pytest.mark.slow) for n in (1, 2))]
 )
-def test_any_bad_page_leaves_a_state_that_applies_every_command(
+def test_state_salvaged_after_damage_to_a_random_page_can_apply_later_commands(
     sound, copy_of, group, fault, seed, share
 ):
     node, rng = sound[group], random.Random(f"{seed} {group} {fault}")
@@ -203,7 +203,7 @@ def test_any_bad_page_leaves_a_state_that_applies_every_command(
         (DIRECTORY, "users", "zeroed"),
     ],
 )
-def test_damage_to_a_frequently_written_page_leaves_a_usable_accepted_state(
+def test_state_with_a_damaged_frequently_written_page_is_salvaged_and_applies_later_commands(
     sound, copy_of, group, table, fault
 ):
     node, (layout, path) = sound[group], copy_of(group)
@@ -278,7 +278,7 @@ def test_inconsistent_row_is_fixed_so_that_later_entries_apply(sound, copy_of, g
     assert draft.fixes
 
 
-def test_negative_prune_epoch_is_raised_above_the_applied_index(sound, copy_of):
+def test_salvage_replaces_a_negative_prune_epoch_with_one_above_the_applied_index(sound, copy_of):
     layout, path = copy_of(STORAGE)
     change_rows(path, "UPDATE repositories SET prune_epoch = -128")
 

@@ -38,7 +38,7 @@ def store(tmp_path_factory):
 @pytest.mark.parametrize(
     ("behind", "agrees", "copied"), [(0, True, 1), (9, True, 10), (9, False, 10), (-3, False, 1)]
 )
-async def test_comparison_uses_checksums_only_back_to_the_slowest_peer(
+async def test_comparison_with_peers_skips_checksums_older_than_the_slowest_peers_index(
     store, behind, agrees, copied
 ):
     index = store.applied_index - behind

@@ -58,7 +58,7 @@ def test_repair_lowers_an_unknown_feature_level_only_if_its_row_may_be_damaged(
 
 
 @pytest.mark.parametrize("result", [b"", b"\xff"])
-def test_malformed_stored_result_is_replaced_by_request_expired(state, result):
+def test_repair_replaces_a_malformed_request_result_with_a_rejection_as_expired(state, result):
     state.execute("UPDATE requests SET result = ?", (result,))
 
     make_consistent(state, ())
@@ -79,7 +79,9 @@ def test_malformed_stored_result_is_replaced_by_request_expired(state, result):
         (ACTOR_LABEL, "ann", b"\xff", True),
     ],
 )
-def test_only_records_that_apply_cannot_parse_are_removed(state, kind, name, record, is_kept):
+def test_repair_removes_a_policy_row_only_if_the_state_machine_would_fail_to_parse_it(
+    state, kind, name, record, is_kept
+):
     state.execute("INSERT INTO policies VALUES (?, '/', ?, ?)", (kind, name, record))
 
     fixes = make_consistent(state, ())

@@ -125,7 +125,9 @@ def test_inconsistent_state_is_fixed_even_if_its_checksums_pass(node):
         (Trust.CONFIRMED, True, []),
     ],
 )
-def test_damaged_state_with_rebuilt_checksums_is_still_suspect(node, trust, is_damaged, tables):
+def test_salvage_suspects_all_tables_of_a_damaged_state_whose_valid_checksums_were_rebuilt(
+    node, trust, is_damaged, tables
+):
     run(node, f"UPDATE local_sums_head SET trust = {trust}")
     if is_damaged:
         note_damage(node)
@@ -195,7 +197,7 @@ def test_accepted_state_keeps_its_applied_index(node, script):
     assert node.rows(STORAGE, "SELECT * FROM position") == position
 
 
-def test_stale_applied_index_is_corrected_even_if_it_matches_its_stale_checksum(node):
+def test_salvage_corrects_an_outdated_applied_index_even_if_its_checksum_is_equally_outdated(node):
     [old_position] = node.rows(STORAGE, "SELECT * FROM position")
     [(old_sum,)] = node.rows(STORAGE, "SELECT sum FROM local_sums WHERE name = 'position'")
     node.push("app", 4)

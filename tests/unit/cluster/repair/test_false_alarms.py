@@ -67,7 +67,9 @@ async def test_damage_found_before_the_checksum_rebuild_is_not_reported_again(re
 
 
 @pytest.mark.parametrize("other", [{"index": 4}, {"total": b"other"}], ids=["index", "total"])
-async def test_verdict_of_another_rehash_round_does_not_clear_the_damage(replica, other):
+async def test_request_to_rebuild_checksums_is_refused_unless_it_matches_the_replicas_last_rehash(
+    replica, other
+):
     recounts = recount.Recounts("a", replica, mock.Mock())
     hashed = await recounts.take_step(Recount(step=Recount.STEP_HASH, index=5))
     own = {"step": Recount.STEP_REBUILD, "index": 5, "total": hashed.total}
@@ -99,7 +101,9 @@ async def test_healthy_peer_delays_the_rehash_only_while_it_catches_up(
     assert (recounts.lead.called, replica.lacks_source) == (is_recounted, is_recounted)
 
 
-async def test_repair_snapshot_is_not_staged_if_a_full_disk_cannot_record_it(replica, monkeypatch):
+async def test_staging_a_repair_snapshot_fails_if_the_disk_is_too_full_to_update_the_damage_record(
+    replica, monkeypatch
+):
     monkeypatch.setattr(record, "write_durably", mock.Mock(side_effect=OSError(errno.ENOSPC, "")))
     download = SimpleNamespace(staged=lambda *_: contextlib.nullcontext())
 
@@ -109,7 +113,9 @@ async def test_repair_snapshot_is_not_staged_if_a_full_disk_cannot_record_it(rep
     assert not replica.damage.is_staged
 
 
-async def test_repair_error_is_cleared_if_the_source_turns_out_to_be_damaged(replica):
+async def test_report_shows_no_repair_source_instead_of_the_last_error_if_the_only_peer_is_damaged(
+    replica,
+):
     replica.damaged_at -= 60
     replica.repair_error = "the snapshot could not be made"
     peers = mock.AsyncMock()

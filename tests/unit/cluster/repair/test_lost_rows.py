@@ -138,7 +138,7 @@ def test_only_pack_rows_in_a_lost_key_range_are_recreated(node):
     assert (counts, arrivals.keys()) == ([2], {middle, high})
 
 
-def test_recreated_pack_is_backdated_only_as_far_as_unapplied_prunes_need(node):
+def test_recreated_pack_row_gets_an_arrival_time_just_old_enough_for_its_prune_to_replay(node):
     log, pruned, other = node.logs[STORAGE], node.push("a", 1), node.push("b", 2)
     node.apply()
     now_ms = log.entries[-1].time_ms
@@ -271,7 +271,7 @@ def test_no_lost_and_found_path_is_created_unless_the_paths_table_lost_rows(node
     assert not node.accept()
 
 
-def test_repository_released_or_deleted_in_the_journal_gets_no_lost_and_found_path(node):
+def test_repository_is_not_put_in_lost_and_found_if_the_journal_deletes_it_or_frees_its_path(node):
     create(node, "team/kept", "team/lost")
     node.apply()
     node.directory(pb.ReleasePath(path="team/kept", repository_id="kept"))
@@ -324,7 +324,9 @@ def test_output_lists_some_affected_paths_and_the_report_file_lists_all(node, mo
     assert "team/r24" in report.read_text()
 
 
-def test_lost_users_and_the_former_paths_of_repositories_are_named(node, monkeypatch):
+def test_accept_state_prints_recreated_users_and_likely_old_paths_of_recovered_repositories(
+    node, monkeypatch
+):
     node.directory(pb.RaiseLevel(level=14))
     token = {"user": "alice", "kind": "token", "digest": bytes(32)}
     node.directory(ChangeAccess(add_user={"token": token}))
@@ -340,7 +342,7 @@ def test_lost_users_and_the_former_paths_of_repositories_are_named(node, monkeyp
     assert "(lost-and-found/app was probably team/app)" in listed
 
 
-def test_loss_with_a_malformed_key_counts_for_every_repository():
+def test_lost_key_range_with_malformed_bounds_is_assumed_to_affect_any_repository():
     assert Loss("packs", (7, b""), (7, b"")).touches("a")
     assert not Loss("packs", ("a", None), ("a", None)).touches("b")
     assert Loss("packs", ("a", None), ("a", None)).touches("a", bytes(32))

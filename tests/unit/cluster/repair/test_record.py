@@ -35,7 +35,7 @@ def test_eio_while_saving_the_damage_record_is_raised_and_not_taken_for_a_full_d
         record.save_record(layout, record.DamageRecord())
 
 
-def test_a_state_goes_out_of_service_on_a_disk_without_free_inodes(layout):
+def test_state_can_be_marked_out_of_service_even_on_a_disk_without_free_inodes(layout):
     layout.state_dir.mkdir(parents=True)
     layout.state_name.write_text("state.1.sqlite3\n")
 

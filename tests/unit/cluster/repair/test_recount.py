@@ -45,7 +45,7 @@ UNCHECKED = (None, False, True)
 
 
 @in_virtual_time
-async def test_false_alarm_on_all_voters_ends_with_rebuilt_checksums(voters):
+async def test_checksums_are_rebuilt_if_they_fail_on_all_voters_but_the_rows_are_equal(voters):
     await raise_alarm(*voters)
 
     await recount(voters[0])

@@ -54,7 +54,7 @@ async def test_repair_downloads_one_up_to_date_snapshot_and_restarts_the_node(no
 
 
 @in_virtual_time
-async def test_snapshot_sources_are_tried_in_turn_with_other_peers_as_pack_sources(
+async def test_repair_downloads_the_snapshot_from_the_next_peer_if_the_most_up_to_date_one_fails(
     node, network, steps
 ):
     network.report("b")
@@ -178,7 +178,7 @@ async def test_damage_within_a_week_of_a_repair_stops_the_node_and_is_repaired_a
 
 @pytest.mark.parametrize(("days_ago", "sound"), [(8, "bc"), (1, "b")])
 @in_virtual_time
-async def test_new_damage_is_repaired_at_once_if_the_last_repair_is_old_or_the_node_is_needed(
+async def test_recurring_damage_is_repaired_at_once_after_a_week_or_if_another_voter_is_down(
     node, network, steps, days_ago, sound
 ):
     for name in sound:

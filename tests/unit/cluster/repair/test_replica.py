@@ -31,7 +31,7 @@ def test_state_without_checksums_is_not_reported_as_confirmed(node):
     assert (after.sums_version, after.confirmed) == (0, False)
 
 
-def test_routine_report_has_the_newest_checksums_and_one_at_a_common_index(node):
+def test_routine_status_report_has_the_last_8_state_checksums_and_the_one_at_index_256(node):
     while len(node.log.entries) < 256:
         node.log.noop()
     node.store.apply_batch(node.log.entries[APPLIED:], RecordingFiles())

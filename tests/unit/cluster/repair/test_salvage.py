@@ -128,14 +128,18 @@ def test_missing_checksums_alone_are_not_reported_as_a_loss(small, script):
 
 
 @pytest.mark.parametrize(("index", "losses"), [(0, []), (1, [Loss(ANY_TABLE)])])
-def test_wrong_total_checksum_is_a_loss_unless_it_is_from_an_older_index(small, index, losses):
+def test_salvage_reports_a_loss_for_a_wrong_total_checksum_unless_it_is_of_an_older_index(
+    small, index, losses
+):
     script = f"UPDATE local_sums_head SET total = zeroblob(8), applied_index = {index}"
 
     assert salvaged(changed(small, script))[0] == losses
 
 
 @pytest.mark.parametrize("value", ["x'00'", "7"])
-def test_malformed_checksum_reports_its_range_as_lost_with_no_expected_size(small, value):
+def test_salvage_reports_a_key_range_with_a_malformed_checksum_as_a_loss_of_unknown_size(
+    small, value
+):
     lax = "PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'STRICT,', '')"
     script = f"{LOSE_B}; UPDATE local_sums SET sum = {value} {OF_B}"
 

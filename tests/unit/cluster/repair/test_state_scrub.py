@@ -142,7 +142,9 @@ async def run_pass(node, *, is_urgent=True):
 
 
 @in_virtual_time
-async def test_valid_rows_do_not_clear_damage_to_an_index(node):
+async def test_state_with_valid_rows_but_a_corrupt_sqlite_index_stays_marked_damaged_after_a_scrub(
+    node,
+):
     spoil_index(node.store)
     await node.mark_damaged()
 
@@ -272,7 +274,7 @@ async def test_state_that_a_scheduled_scrub_cannot_open_is_fatal(node, monkeypat
     [(True, False, True), (False, False, False), (True, True, False)],
 )
 @in_virtual_time
-async def test_readers_damage_report_starts_a_scrub_unless_the_damage_is_known(
+async def test_damage_reported_by_a_reader_starts_a_scrub_unless_the_state_is_marked_damaged(
     node, is_suspect, is_damaged, is_checked
 ):
     passes = scrub.StateScrub(node.replica, 0)

@@ -261,7 +261,7 @@ async def test_replaced_state_is_deleted_at_the_next_purge_or_erasure(
     assert (bodies, kept_folder(layout).exists()) == ([], False)
 
 
-async def test_replaced_state_is_deleted_if_a_purge_continued_after_the_damage(
+async def test_copy_of_the_damaged_state_is_deleted_once_a_purge_running_at_the_damage_finishes(
     tmp_path, monkeypatch
 ):
     layout, log = damaged(tmp_path, 7), Log()

@@ -84,7 +84,7 @@ def state(words):
         (("x accepted", "y damage", "y damage", "y confirmed"), "open"),  # the last is a learner
     ],
 )
-def test_copied_state_has_no_vote_and_only_an_accepted_state_overrules_damaged_voters(
+def test_checksum_majority_needs_independent_states_unless_the_operator_accepted_one(
     reports, expected
 ):
     found = compare("a", dict(zip("abcd", map(state, reports), strict=False)), set(THREE))

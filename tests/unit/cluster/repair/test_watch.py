@@ -188,6 +188,8 @@ async def test_replaced_state_file_is_deleted_if_its_repair_record_is_lost(node,
 
 
 @in_virtual_time
-async def test_expiry_task_ends_at_once_if_the_replaced_state_file_is_gone(node, watch):
+async def test_task_that_deletes_the_pre_repair_state_file_ends_at_once_if_the_file_is_gone(
+    node, watch
+):
     node.replica.record.repair = Repair(time.time_ns() // 1_000_000, Damage(0, "rows"))
     await asyncio.wait_for(watch.work()["expire state 1"](), 1)

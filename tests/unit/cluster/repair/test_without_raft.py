@@ -123,7 +123,9 @@ async def test_sole_member_with_a_damaged_state_exits_and_advises_a_restore(node
 
 
 @in_virtual_time
-async def test_repair_finds_newer_members_in_the_undamaged_groups_state(node, network):
+async def test_repair_contacts_the_peers_listed_in_the_state_of_the_other_undamaged_raft_group(
+    node, network
+):
     with contextlib.closing(StateStore.open(node.layouts[0])) as store:
         store.apply_batch([Log(0).configuration(configuration("ad"))], RecordingFiles())
     network.report("d")

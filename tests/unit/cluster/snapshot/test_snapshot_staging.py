@@ -271,7 +271,9 @@ def test_folders_are_renamed_only_when_complete_and_synced_after_all_moves(tmp_p
     assert seen == [[2, 0], [0, 6], [1, 6], [0, 9]]
 
 
-def test_a_returning_node_changes_only_the_folders_that_differ(tmp_path, monkeypatch):
+def test_installing_a_snapshot_moves_only_the_repository_folders_that_differ_from_it(
+    tmp_path, monkeypatch
+):
     layout, every = receiver(tmp_path), {pack.digest for pack in PACKS}
 
     def wanted(key, is_deleted, digests=every):

@@ -60,7 +60,7 @@ def test_membership_change_that_reuses_an_expired_request_id_is_refused():
         assert machine.rejection(begin, request=1) == log_pb2.REJECTION_REASON_INVALID
 
 
-def test_packs_of_more_repositories_than_open_files_are_synced(layout):
+def test_syncing_packs_succeeds_with_more_repositories_than_the_file_descriptor_limit(layout):
     packs = [(f"r{number}", bytes(32)) for number in range(400)]
     ensure_repositories(layout, {name: ObjectFormat.SHA1 for name, _ in packs}, lambda _: None)
     for name, digest in packs:

@@ -32,7 +32,7 @@ def test_design_document_gives_a_time_bound_for_every_kind_of_command():
     ],
     ids=["fork", "transaction"],
 )
-def test_large_entry_is_rejected_unless_it_names_the_previous_large_entry(large):
+def test_large_entry_is_rejected_if_another_was_applied_after_the_one_its_proposer_last_saw(large):
     def refusal(key, request, after):
         made = command(large(key), request, first_seen_ms=machine.log.now_ms)
         made.after_large_entry = after

@@ -69,7 +69,9 @@ def test_same_request_id_is_applied_once_per_repository(machine: Machine) -> Non
         assert result_of(machine.apply(body, request=7)).transaction.created
 
 
-def test_request_id_can_be_reused_after_a_reverify_rejection(machine: Machine) -> None:
+def test_push_rejected_because_of_a_prune_succeeds_when_reverified_with_the_same_request_id(
+    machine: Machine,
+) -> None:
     machine.push(update(MAIN, 1))
     machine.connection.execute("UPDATE repositories SET prune_epoch = 3")
     old = transaction(update(MAIN, 2, 1), prune_epoch=0)

@@ -122,7 +122,7 @@ def test_first_and_later_forks_survive_a_power_cut(layout, store, tmp_path_facto
             assert [path.read_bytes() for path in paths] == [content, b"index"]
 
 
-def test_check_that_a_pack_is_unneeded_does_not_checksum_the_packs_of_each_fork(
+def test_pack_of_deleted_forks_is_found_unneeded_without_checksumming_the_packs_table(
     layout, store, log, reader
 ):
     entries = forks(log)

@@ -160,7 +160,7 @@ def test_crash_before_the_switch_leaves_the_old_generation(
     reopened.close()
 
 
-def test_state_folder_is_synced_before_current_is_read(
+def test_open_fsyncs_the_state_folder_before_reading_which_generation_is_current(
     layout: GroupLayout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A process may have died between the rename of CURRENT and the sync of its folder; what it

@@ -106,7 +106,9 @@ def test_restore_installs_more_forks_than_the_hard_link_limit(replica, tmp_path)
 
 
 @pytest.mark.parametrize("part", [0, 1], ids=["pack", "index"])
-def test_a_damaged_pack_is_reported_as_lost_instead_of_copied(replica, part):
+def test_fork_at_the_hard_link_limit_reports_a_damaged_pack_as_lost_instead_of_copying_it(
+    replica, part
+):
     replica.fork(*FORKS[:4])
     with replica.layout.pack_paths(REPOSITORY, DIGEST)[part].open("r+b") as file:
         file.write(b"X")

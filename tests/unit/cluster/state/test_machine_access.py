@@ -115,7 +115,9 @@ def test_cost_of_token_group_and_grant_lookups_does_not_grow_with_the_number_of_
     assert steps() <= few + 10
 
 
-def test_the_removal_of_a_token_checks_no_openpgp_keys(directory, monkeypatch):
+def test_removing_a_token_keeps_the_users_openpgp_keys_without_checksumming_their_rows(
+    directory, monkeypatch
+):
     directory.apply(user("ada"))
     for name in "ab":
         key = {"user": "ada", "kind": "openpgp", "digest": digest(name), "key_ids": [name]}

@@ -57,7 +57,9 @@ def test_created_repository_is_at_revision_zero_with_head_main(machine: Machine)
     assert machine.rejection(create()) == log_pb2.REJECTION_REASON_REPOSITORY_EXISTS
 
 
-def test_head_follows_first_push_unless_a_branch_was_named(machine: Machine) -> None:
+def test_head_points_to_the_first_pushed_branch_unless_a_default_branch_was_set_at_creation(
+    machine: Machine,
+) -> None:
     machine.apply(create())
     machine.push(update("refs/heads/dev", 1))
     assert machine.repository()["head"] == b"refs/heads/dev"

@@ -160,7 +160,9 @@ def test_fork_copies_its_source_and_then_changes_independently(machine: Machine)
     assert machine.repository("fork")["forked_from"] == REPOSITORY
 
 
-def test_partial_fork_takes_the_refs_that_match_when_it_is_applied(machine: Machine) -> None:
+def test_partial_fork_copies_the_refs_that_match_its_globs_at_the_time_it_is_applied(
+    machine: Machine,
+) -> None:
     body = log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY)
     body.only.CopyFrom(log_pb2.SomeRefs(globs=["refs/heads/a*", "*/ä?"], hidden=[b"refs/heads/a"]))
     assert machine.rejection(body) == log_pb2.REJECTION_REASON_REVERIFY

@@ -132,7 +132,9 @@ def test_history_truncation_respects_the_grace_time_retry_window_and_file_retent
     assert counts(machine, *TABLES) == [1, 1, 0, 5, 1]
 
 
-def test_a_tombstone_is_emptied_in_bounded_steps_once_it_has_expired(machine, monkeypatch):
+def test_rows_of_a_deleted_repository_are_removed_in_bounded_steps_after_its_retention_ends(
+    machine, monkeypatch
+):
     machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=3 * DAY_MS))
     monkeypatch.setattr(erasure, "_ROWS_MAX", 2)
     machine.log.now_ms += 2 * DAY_MS
@@ -244,12 +246,14 @@ def test_an_erasure_ends_the_retention_of_packs_and_lfs_files(machine, only_time
         assert erased.fetchall() == [(not only_time,)]
 
 
-def test_history_truncation_does_not_mark_a_live_repository_for_emptying(machine):
+def test_history_truncation_does_not_mark_a_live_repository_for_removal_of_all_its_rows(machine):
     cut(machine)
     assert machine.connection.execute("SELECT to_empty FROM cut_repositories").fetchall() == [(0,)]
 
 
-def test_prune_of_an_unknown_pack_is_also_rejected_by_the_age_check(machine, monkeypatch):
+def test_prune_of_an_unknown_pack_is_rejected_as_invalid_even_if_earlier_checks_are_skipped(
+    machine, monkeypatch
+):
     monkeypatch.setattr(packs, "_refuse", lambda *_: None)
     prune = pruning([9], [], computed_from=2, before_ms=machine.log.now_ms)
     assert machine.rejection(prune) == log_pb2.REJECTION_REASON_INVALID

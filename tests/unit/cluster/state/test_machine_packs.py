@@ -80,7 +80,7 @@ def test_pack_that_is_removed_and_added_stays() -> None:
         assert applied.retire_packs == tuple((REPOSITORY, pack(n).digest) for n in (1, 3))
 
 
-def test_replacement_keeps_the_pack_of_a_concurrent_push() -> None:
+def test_repack_keeps_the_pack_of_a_concurrent_push() -> None:
     with Machine() as machine:
         pushed(machine, 2)
         machine.push(update(MAIN, 3, 2), packs=[pack(3)])
@@ -152,7 +152,7 @@ def test_repack_computed_before_a_prune_is_rejected() -> None:
         assert machine.rejection(replacement([2, 3], [10], prune_epoch=1)) == 0
 
 
-def test_repack_of_a_missing_deleted_or_other_format_repository_gets_its_own_rejection() -> None:
+def test_repack_is_rejected_for_a_missing_or_deleted_repository_or_a_wrong_object_format() -> None:
     with Machine() as machine:
         body = replacement([1], [9])
         assert machine.rejection(body) == log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND

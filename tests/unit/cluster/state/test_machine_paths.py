@@ -29,7 +29,7 @@ def rows(directory, table):
     return [line[1:] for line in lines if line[0] == table]
 
 
-def test_state_format_is_not_migrated_until_level_7():
+def test_raising_the_feature_level_to_7_migrates_the_state_and_starts_recording_former_paths():
     with Machine(0) as directory:
         directory.apply(log_pb2.RaiseLevel(level=6))
         directory.apply(log_pb2.ReservePath(path="a", repository_id="r1", group=1))
@@ -90,7 +90,7 @@ def test_a_deletion_keeps_the_former_paths_from_level_18(directory, level, is_ke
     assert paths.renamed_from(directory.connection, "a") == (("c", "r1") if is_kept else None)
 
 
-def test_undelete_records_the_path_left_behind_by_an_interrupted_deletion(directory):
+def test_undelete_to_a_new_path_records_the_release_of_the_still_reserved_old_path(directory):
     directory.apply(log_pb2.ReservePath(path="b", repository_id="r1", group=1, tombstone=3))
     assert paths.release_after(directory.connection, "r1", 2).old_path == "a"
 
@@ -106,7 +106,9 @@ def test_history_truncation_deletes_old_renames_but_keeps_former_paths(directory
     assert paths.renamed_from(directory.connection, "a") == ("c", "r1")
 
 
-def test_truncating_a_deletion_from_the_history_is_not_recorded_as_a_truncated_rename(directory):
+def test_history_truncation_removes_a_path_release_without_noting_that_renames_were_removed(
+    directory,
+):
     directory.apply(log_pb2.ReleasePath(path="a", repository_id="r1"))
     assert rows(directory, "path_changes")
     directory.log.now_ms += 10 * DAY_MS

@@ -153,7 +153,7 @@ def test_half_purged_repository_cannot_be_undeleted_or_forked_and_shows_no_histo
     assert machine.rejection(fork) == pb.REJECTION_REASON_REPOSITORY_NOT_FOUND
 
 
-def test_purge_begins_only_with_its_first_entry_and_on_a_deleted_repository(machine):
+def test_purge_of_a_live_repository_or_continuing_an_unstarted_purge_changes_nothing(machine):
     before = rows(machine)
     assert not has_more(machine, NEXT)
     live = pb.PurgeRepository(repository_id="a", part=pb.PURGE_PART_FIRST)
@@ -216,7 +216,9 @@ def test_replica_continues_a_purge_from_a_snapshot_taken_between_any_two_entries
 @pytest.mark.parametrize(
     "table", ["policies", "purged", "refs", "ref_changes", "removed_packs", "packs", "lfs_files"]
 )
-def test_later_purge_entry_detects_a_lost_row(machine, table, monkeypatch):
+def test_continuing_a_purge_raises_a_damage_error_if_rows_it_should_delete_are_missing(
+    machine, table, monkeypatch
+):
     machine.apply(FIRST)
     monkeypatch.setattr(purging, "_ROWS_MAX", 2000)
     with opened(with_sums(machine.connection)) as state:

@@ -115,7 +115,7 @@ def test_rewind_restarts_the_retention_of_a_deletion_made_during_a_clock_jump(ma
     assert machine.repository()["purge_ms"] == log_time_ms(machine.connection) + HOUR
 
 
-def test_start_of_a_clock_jump_is_found_after_real_time_has_passed_its_first_entries(machine):
+def test_last_log_time_before_a_clock_jump_is_still_found_after_hours_of_further_writes(machine):
     before_ms = log_time_ms(machine.connection)
     for step_ms in (5 * HOUR, *[HOUR] * 8):
         step(machine, step_ms)
@@ -123,7 +123,7 @@ def test_start_of_a_clock_jump_is_found_after_real_time_has_passed_its_first_ent
     assert last_trusted_ms(machine.connection, machine.log.now_ms - 5 * HOUR) == before_ms
 
 
-def test_rewind_moves_a_future_login_validity_start_to_the_new_log_time():
+def test_login_period_begun_during_a_clock_jump_starts_at_the_new_log_time_after_a_rewind():
     token = {"user": "alice", "kind": "token", "digest": b"a" * 32, "expires_ms": 1}
     with Machine(0) as machine:
         machine.apply(log_pb2.RaiseLevel(level=14))

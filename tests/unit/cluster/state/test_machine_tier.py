@@ -50,7 +50,7 @@ def release(machine, *names):
     return result_of(machine.apply(command)).tier.files
 
 
-def test_enabling_the_tier_adds_existing_files_to_the_backlog_but_not_as_new():
+def test_enabling_the_tier_queues_existing_files_for_upload_without_counting_them_as_new():
     with Machine() as machine:
         machine.push(update("refs/heads/main", 1), packs=[pack(1)])
         machine.apply(adding(CONTENT))

@@ -68,7 +68,7 @@ def test_rows_of_a_deleted_repository_are_removed_in_steps_keeping_history_audit
     }
 
 
-def test_deleted_repository_keeps_its_rows_for_both_retentions_and_a_restore_restarts_them(machine):
+def test_deleted_repository_keeps_its_rows_until_retention_ends_and_longer_after_a_restore(machine):
     assert not empty(machine, 2).rows
     assert not empty(machine, 2, kept_ms=5 * DAY_MS).rows
     assert not empty(machine, kept_ms=2**63 - 1).rows
@@ -93,13 +93,15 @@ def test_import_event_keeps_its_refs_after_the_tombstone_is_emptied(machine):
     assert imported_refs(rename, machine.connection)[0] == refs
 
 
-def test_cluster_restore_counts_as_the_last_change_from_which_deleted_repositories_expire(machine):
+def test_cluster_restore_resets_the_time_from_which_deleted_repositories_expire(machine):
     machine.log.now_ms = restored_ms = machine.log.now_ms + DAY_MS
     machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
     assert tombstones.last_change_ms(machine.connection) == restored_ms
 
 
-def test_entry_that_reaches_its_row_limit_leaves_later_tombstones_unchanged(machine, monkeypatch):
+def test_cleanup_of_deleted_repositories_stops_at_its_row_limit_and_reports_that_more_remain(
+    machine, monkeypatch
+):
     monkeypatch.setattr(tombstones, "_ROWS_MAX", 3)
     machine.apply(log_pb2.DeleteRepository(repository_id=FORK, retention_ms=DAY_MS))
     machine.log.now_ms += 4 * DAY_MS

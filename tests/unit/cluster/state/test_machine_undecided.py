@@ -82,7 +82,7 @@ def test_fork_chooses_its_object_format_independently_of_its_source(machine):
     assert not machine.rejection(push(SHA256, repository_id=FORK))
 
 
-def test_repair_sets_the_object_format_only_for_a_repository_with_refs(machine):
+def test_repair_fills_in_a_missing_object_format_only_for_a_repository_with_refs(machine):
     assert make_consistent(machine.connection, ()) == []
     machine.apply(push(SHA256))
     machine.connection.execute("UPDATE repositories SET object_format = 0")

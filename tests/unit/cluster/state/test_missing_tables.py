@@ -205,7 +205,7 @@ def test_lost_table_is_not_recreated_empty_even_without_checksums(node):
         reader.read(lfs_files)
 
 
-def test_new_tables_do_not_make_a_wrong_schema_pass_its_checksum(node):
+def test_altered_schema_is_still_reported_as_damage_after_missing_tables_are_added(node):
     run(node, "ALTER TABLE refs RENAME COLUMN oid TO oie")
     ScratchState(node.path(STORAGE)).close()
     with pytest.raises(DamagedState, match="schema"):

@@ -385,7 +385,7 @@ def test_pack_counts_and_sizes_are_reported_only_for_live_repositories(
     assert reader.read(lambda state: pack_use_of(state, ["c" * 32, "d" * 32])) == found[2:]
 
 
-def test_prune_roots_have_the_tips_and_the_values_replaced_since_a_time(
+def test_roots_that_a_prune_keeps_are_current_ref_targets_and_those_replaced_since_a_cutoff(
     writer: Writer, reader: StateReader
 ) -> None:
     assert reader.prune_roots(REPOSITORY, 0) is None

@@ -67,7 +67,9 @@ def test_problem_index_lists_exactly_the_mirrors_with_problems(directory):
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
-def test_search_for_sealed_mirrors_matches_only_the_sealed_flag(directory, is_sealed):
+def test_search_for_sealed_mirrors_finds_a_mirror_only_if_its_sealed_flag_is_set(
+    directory, is_sealed
+):
     add_mirror(directory, "app", State(), is_sealed=is_sealed)
     assert bool(mirrors.any_sealed(directory.connection)) == is_sealed
 
@@ -96,7 +98,7 @@ def test_webhook_index_lists_only_webhooks_with_waiting_deliveries(directory):
     assert [name for _, name, _ in found] == ["waiting"]
 
 
-def test_issuer_binding_is_found_by_each_of_its_paths(directory):
+def test_token_issuer_binding_is_found_by_each_repository_or_folder_that_it_lists(directory):
     record = Binding(repositories=["team/app", "tools/"]).SerializeToString()
     accept(directory, ChangeAccess(set_issuer={"name": "ci", "record": b"keys"}))
     accept(directory, SetPolicy(kind=BINDING, scope="/", name="ci/build", record=record))

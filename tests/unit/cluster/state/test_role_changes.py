@@ -11,7 +11,7 @@ def gained(target, *grants):
     return gains(Place.of(SOURCE, rows), Place.of(target, rows))
 
 
-def test_move_out_of_a_restricted_folder_reports_raised_roles_as_inherited_from_a_parent():
+def test_move_that_lifts_a_restriction_reports_the_gained_roles_as_coming_from_a_parent():
     grants = "bob id read", "bob / write", "@all / read", "@all team/ none"
     assert gained(("other/", "/"), *grants) == [
         Gain("@all", "none", "read", "team/", "/", is_from_target=False),

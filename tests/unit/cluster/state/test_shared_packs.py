@@ -99,7 +99,7 @@ def test_promoting_a_shared_pack_scans_no_unrelated_repository(
             assert path.read_bytes() == each.digest
 
 
-def test_pack_of_a_deleted_repository_is_promoted_without_querying_its_holders(
+def test_deleted_repositorys_pack_is_reused_without_listing_the_repositories_that_have_it(
     layout: GroupLayout,
 ) -> None:
     """Deleted repositories stay in the state: a template that is pushed to each new one has as many

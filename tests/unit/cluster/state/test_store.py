@@ -249,7 +249,7 @@ def test_second_writer_is_fatal_not_waiting_for_ever(
     other.close()
 
 
-def test_checksum_mismatch_with_the_proposer_is_reported_and_changes_no_result(
+def test_push_whose_proposer_saw_another_repository_checksum_is_applied_and_reported(
     store: StateStore,
 ) -> None:
     log = Log()

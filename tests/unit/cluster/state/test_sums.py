@@ -297,7 +297,9 @@ def test_full_check_detects_stale_rows_that_match_their_stale_checksums(store):
 
 
 @pytest.mark.parametrize("change", ["UPDATE refs SET oid = zeroblob(20)", "DELETE FROM refs"])
-def test_a_damaged_ref_stops_apply_instead_of_making_a_push_stale(store, monkeypatch, change):
+def test_push_to_a_damaged_ref_row_stops_apply_instead_of_being_rejected_as_stale(
+    store, monkeypatch, change
+):
     """The other replicas accept that push. A refusal writes no ref, so no later check sees it."""
     monkeypatch.setattr(connection_module, "_TRUSTED_S", 0)
     log = Log()

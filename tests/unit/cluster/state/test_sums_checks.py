@@ -208,7 +208,9 @@ def test_file_reference_check_covers_only_rows_that_decide_whether_the_file_is_n
 
 
 @pytest.mark.parametrize(("after", "is_checked"), [(0, True), (2**63 - 1, False)])
-def test_history_check_is_skipped_after_the_highest_possible_revision(state, after, is_checked):
+def test_lost_history_rows_are_detected_unless_the_read_starts_after_the_maximum_revision(
+    state, after, is_checked
+):
     state.execute("DELETE FROM transactions")
 
     assert is_refused(check_history, state, "transactions", "r", after) == is_checked

@@ -27,7 +27,7 @@ def rename(path: str, new_path: str, tombstone: int) -> log_pb2.RenamePath:
     )
 
 
-def test_undelete_of_an_outdated_tombstone_is_rejected() -> None:
+def test_undelete_is_rejected_unless_it_names_the_revision_of_the_latest_deletion() -> None:
     with Machine() as machine:
         machine.push(update("refs/heads/main", 1))
         assert machine.rejection(BURY) == log_pb2.REJECTION_REASON_REPOSITORY_EXISTS

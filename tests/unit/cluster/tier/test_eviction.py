@@ -219,7 +219,9 @@ async def test_file_is_not_evicted_if_a_rolled_back_key_file_cannot_decrypt_its_
         await replica.stop()
 
 
-async def test_tier_copy_of_a_pinned_file_is_not_read_again_at_each_attempt(replica, monkeypatch):
+async def test_repeated_attempts_to_evict_a_file_still_in_use_download_its_tier_copy_only_once(
+    replica, monkeypatch
+):
     replica.is_pinned = frozenset({await replica.stored("a")})
     monkeypatch.setattr(replica.stores, "has_copy", asked := mock.Mock(return_value=True))
     for _ in range(3):

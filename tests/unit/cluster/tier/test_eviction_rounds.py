@@ -146,7 +146,7 @@ async def test_eviction_round_that_freed_a_file_does_not_report_out_of_space_on_
 
 
 @in_virtual_time
-async def test_unevictable_files_are_not_downloaded_and_the_evictor_does_not_appear_busy(
+async def test_evictor_stays_idle_on_a_full_disk_if_all_files_are_leased_or_not_yet_uploaded(
     replica, monkeypatch
 ):
     await replica.stored("leased")
@@ -201,7 +201,9 @@ async def test_listings_that_find_nothing_to_evict_are_throttled(
 
 
 @in_virtual_time
-async def test_no_retention_is_shortened_before_the_tier_is_enabled(replica, monkeypatch):
+async def test_full_disk_does_not_trigger_early_deletion_of_files_until_the_tier_is_enabled(
+    replica, monkeypatch
+):
     monkeypatch.setattr(eviction, "tier_of", lambda connection: None)
     replica.disk_bytes = -1
     await replica.evict_for(2)

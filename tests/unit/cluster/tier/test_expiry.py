@@ -165,7 +165,7 @@ def test_pack_pushed_again_at_any_step_of_an_expiry_is_kept(
     cluster.check()
 
 
-def test_upload_that_relied_on_a_since_deleted_copy_must_verify_again(cluster):
+def test_marking_a_file_as_uploaded_is_rejected_if_an_expiry_has_deleted_its_copy_since(cluster):
     cluster.delete()
     cluster.release([cluster.pack.digest])
     cluster.push(OTHER)
@@ -176,7 +176,9 @@ def test_upload_that_relied_on_a_since_deleted_copy_must_verify_again(cluster):
     assert cluster.group.rejection(late) == log_pb2.REJECTION_REASON_REVERIFY
 
 
-def test_slow_expiry_keeps_a_copy_uploaded_after_a_second_expiry(cluster):
+def test_delayed_expiry_keeps_a_file_that_was_uploaded_again_after_another_expiry_deleted_it(
+    cluster,
+):
     cluster.delete()
 
     def release(names):
@@ -361,7 +363,7 @@ def test_tier_forget_refuses_a_running_cluster_with_the_same_id(cluster):
     assert cluster.store.clusters() == {"own", "own-copy"}
 
 
-def test_liveness_probe_is_skipped_for_a_zero_wait_an_empty_plan_or_a_second_call(cluster):
+def test_expiry_probes_for_running_clusters_once_and_only_with_a_wait_and_files_to_delete(cluster):
     expiry = cluster.expiry_of("own", wait_s=1e-9)
     with failpoints.enabled("archive.create.before", "error"):
         cluster.expiry_of("own", wait_s=0).refuse_running()

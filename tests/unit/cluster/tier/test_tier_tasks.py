@@ -172,7 +172,9 @@ def spoil_uploads(monkeypatch, spoil, folder="tier", times=1):
     return left
 
 
-def test_cluster_registers_a_duplicate_if_the_tier_has_later_progress_under_its_own_id(node, later):
+def test_cluster_reports_a_clone_of_itself_if_the_tier_has_a_later_position_under_its_id(
+    node, later
+):
     node.push()
     node.enable().run()
     later(60)
@@ -253,7 +255,7 @@ def test_packs_and_lfs_files_of_any_size_are_stored_encrypted(node, tmp_path):
     assert node.stored() == names
 
 
-def test_new_files_wait_for_upload_until_the_backlog_reaches_half_of_any_nodes_limit(node, later):
+def test_new_files_are_uploaded_early_once_the_backlog_reaches_half_of_any_nodes_limit(node, later):
     node.enable()
     node.machine.log.now_ms = time.time_ns() // 1_000_000
     names = {node.push(), node.push()}
@@ -360,7 +362,7 @@ def test_damaged_local_file_is_reported_and_does_not_block_other_uploads(node, l
     assert node.stored() == {lost, other}
 
 
-def test_a_follower_registers_its_cluster_and_a_superseded_node_touches_nothing(node):
+def test_follower_registers_its_cluster_with_the_tier_unless_that_cluster_was_superseded(node):
     node.push()
     node.enable()
     node.told.cluster_id, node.told.condition.superseded_by = "successor", 2

@@ -98,6 +98,6 @@ def test_long_outage_fails_the_check_unless_it_affects_only_one_node(places, lim
 @pytest.mark.parametrize(
     ("fails", "remark"), [(True, ""), (False, " (longest wait; no push failed)")]
 )
-def test_outage_without_a_failed_push_is_reported_as_a_wait(capsys, fails, remark):
+def test_check_report_labels_an_outage_as_longest_wait_if_no_push_failed(capsys, fails, remark):
     print_report(report_of_outage(["n1"], 30, fails=fails) | {"skipped": []})
     assert f"longest outage: cluster 0 s, n1 40 s{remark}, n2 0 s" in capsys.readouterr().out

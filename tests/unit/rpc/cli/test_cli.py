@@ -279,7 +279,7 @@ def test_token_expiry_during_a_membership_change_says_the_change_continues(stub:
         (QuorepoError("internal error"), "internal error"),
     ],
 )
-def test_nothing_was_changed_is_appended_only_to_errors_without_a_conclusion(
+def test_cli_appends_nothing_was_changed_to_a_refusal_unless_it_already_states_the_outcome(
     run, stub, error, printed
 ):
     stub.error = error

@@ -140,7 +140,7 @@ def test_time_without_a_date_is_refused_if_its_zone_is_on_another_day(text, loca
     assert parse_moment("0:30 +1300", NOW) == parse_moment("0:30", NOW)
 
 
-def test_a_plan_shows_the_moment_in_utc_and_in_local_time(local_zone):
+def test_plan_prints_a_given_time_in_utc_and_in_the_local_time_zone(local_zone):
     local_zone(BERLIN)
     assert moment_line(parse_moment("2030-10-27 02:30 CET")) == (
         "the moment is 2030-10-27T01:30:00Z (2030-10-27 02:30:00 +0100 in local time)"
@@ -149,7 +149,7 @@ def test_a_plan_shows_the_moment_in_utc_and_in_local_time(local_zone):
 
 
 @pytest.mark.parametrize("text", ["inf", "1e30"])
-def test_a_timeout_that_grpc_cannot_keep_is_refused(text):
+def test_infinite_or_huge_timeout_option_is_a_usage_error(text):
     result = CliRunner().invoke(root, ["repo", "list", "--timeout", text])
     assert (result.exit_code, f"'--timeout': '{text}' is" in result.output) == (2, True)
 

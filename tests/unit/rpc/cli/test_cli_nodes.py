@@ -118,7 +118,7 @@ def test_status_shows_an_unready_leader_as_waiting_for_a_majority(run, monkeypat
     assert "waits for a majority" in run("status").stdout
 
 
-def test_wait_holds_a_rolling_restart_while_another_voter_lags(run, monkeypatch):
+def test_node_wait_exits_3_while_another_voter_lags_and_0_once_it_has_caught_up(run, monkeypatch):
     status = answer(node("n1"), node("n2"), node("n3", condition={"lag_ms": 64_000}), leader="n1")
     for replica in status.groups[0].replicas:
         replica.votes = replica.reachable = True
@@ -129,7 +129,7 @@ def test_wait_holds_a_rolling_restart_while_another_voter_lags(run, monkeypatch)
     assert run("node", "wait", "n2", "--for", "0").exit_code == 0
 
 
-def test_node_wait_fails_for_an_upgraded_node_while_the_feature_level_is_held_below_its_base(
+def test_node_wait_exits_3_and_advises_finish_upgrade_if_the_cluster_level_is_too_low(
     run, monkeypatch
 ):
     held = node("n2", version=BASE_RELEASE, level=BASE_LEVEL, level_wait="held")
@@ -141,7 +141,7 @@ def test_node_wait_fails_for_an_upgraded_node_while_the_feature_level_is_held_be
     assert run("node", "wait", "n2", "--for", "0").exit_code == 0
 
 
-def test_wait_warns_of_a_failing_url_and_succeeds(run, monkeypatch):
+def test_node_wait_warns_but_exits_0_if_the_node_serves_and_its_url_is_down(run, monkeypatch):
     tell(monkeypatch, answer(node("n1", url_state="down", url_failure="HTTP 502")))
     result = run("node", "wait", "n1")
     assert (result.exit_code, result.stdout) == (0, "n1 serves\n")
@@ -215,7 +215,7 @@ def test_failed_wait_reports_the_cause_and_its_exit_code(
         ("certificate", "issue", "--node", "n4", "--out", "n4"),
     ],
 )  # fmt: skip
-def test_the_configuration_is_looked_for_where_init_writes_it(
+def test_commands_without_a_config_option_read_the_default_configuration_path(
     run: Run, command: tuple[str, ...]
 ) -> None:
     if Path(DEFAULT_CONFIG).exists():

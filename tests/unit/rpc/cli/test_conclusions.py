@@ -43,14 +43,14 @@ def test_only_a_rejection_says_that_nothing_was_changed(kind):
     assert str(kind(f"half done ({REFUSAL.message})")) == "half done (no x)"
 
 
-def test_nothing_was_changed_is_in_a_failures_message_but_not_in_its_cause_or_read_message():
+def test_failure_adds_nothing_was_changed_to_its_message_except_when_shown_for_a_read():
     failure = Failure("no x", unchanged=True)
     assert failure.message == "no x; nothing was changed"
     assert failure.cause == "no x"
     assert failure.read_message == "no x"
 
 
-def test_custom_conclusion_replaces_nothing_was_changed_even_in_a_read():
+def test_failure_with_its_own_closing_phrase_shows_it_instead_of_nothing_was_changed():
     failure = Failure("no x", unchanged=True, conclusion="y was added")
     assert failure.message == "no x; y was added"
     assert failure.read_message == failure.message

@@ -35,7 +35,9 @@ from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.storage.errors import ConfigError, Unavailable
 
 
-def test_every_written_configuration_can_be_served(tmp_path: Path) -> None:
+def test_demo_writes_a_loadable_config_with_ports_and_credentials_for_each_node(
+    tmp_path: Path,
+) -> None:
     layout = prepare(tmp_path / "d", 3, 9000)
     for node, ports in zip(layout.nodes, (9000, 9010, 9020), strict=True):
         config = load_config(node.config)

@@ -352,7 +352,9 @@ def test_without_tls_the_token_is_sent_only_to_nodes_on_this_machine(
 @pytest.mark.parametrize(
     ("level", "words"), [(BASE_LEVEL - 1, "too old"), (BASE_LEVEL, "has no connection")]
 )
-def test_a_missing_connection_is_blamed_on_a_peer_that_is_too_old(demo, monkeypatch, level, words):
+def test_doctor_names_a_peers_old_release_as_the_reason_why_it_does_not_connect(
+    demo, monkeypatch, level, words
+):
     file = demo.nodes[0].config
     machine = Machine(load_config(file), file, os.getpid(), TOKEN)
     other = network.PeerNode("n2", "127.0.0.1:1")
@@ -369,7 +371,9 @@ def test_a_missing_connection_is_blamed_on_a_peer_that_is_too_old(demo, monkeypa
     assert (finding.severity, words in finding.what) == ("error", True)
 
 
-def test_a_failed_connection_is_not_blamed_on_the_token(demo: DemoLayout) -> None:
+def test_doctor_reports_a_refused_peer_connection_without_advice_about_the_token(
+    demo: DemoLayout,
+) -> None:
     file = demo.nodes[0].config
     machine = Machine(load_config(file), file, os.getpid(), TOKEN)
     with socket.socket() as refusing:

@@ -156,7 +156,7 @@ def test_discovery_does_not_fall_back_to_a_cluster_on_another_port(serve, monkey
         discovery.find_cluster(typed.url, None, None)
 
 
-def test_a_server_gets_its_ca_trusted_only_by_its_fingerprint_and_for_its_url(serve):
+def test_login_trusts_a_servers_ca_only_if_it_matches_the_fingerprint_and_verifies_it(serve):
     ours, theirs = authority().certificate_pem, authority("other").certificate_pem
     server, ours_server = serve(authority("other")), serve(authority())
     describe(ours_server)
@@ -386,7 +386,9 @@ def test_logged_in_client_stays_with_one_node_until_it_fails(tmp_path):
     assert (len(first.requests), len(second.requests)) == (4, 3)
 
 
-def test_git_is_set_up_for_other_nodes_but_keeps_other_logins(tmp_path, monkeypatch):
+def test_login_configures_git_for_all_node_urls_except_those_of_another_login(
+    tmp_path, monkeypatch
+):
     environment = {"GIT_CONFIG_GLOBAL": str(tmp_path / "global")}
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", environment["GIT_CONFIG_GLOBAL"])
     monkeypatch.setattr(git_config, "sys", SimpleNamespace(executable="python", platform="win32"))
@@ -411,7 +413,9 @@ def test_git_is_set_up_for_other_nodes_but_keeps_other_logins(tmp_path, monkeypa
         assert owners("credential.helper") == owners("http.sslCAInfo") == "aba"
 
 
-def test_git_config_of_a_0_9_login_covers_only_its_node_and_can_be_removed(tmp_path, monkeypatch):
+def test_git_config_written_by_release_0_9_counts_as_consent_for_its_own_url_only(
+    tmp_path, monkeypatch
+):
     login, own = tmp_path / "login", tmp_path / "global"
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(own))
     own.write_text(f"[include]\n\tpath = {tmp_path}/gitconfig\n")

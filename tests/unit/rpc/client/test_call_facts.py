@@ -46,7 +46,7 @@ def test_rpc_without_a_required_call_option_is_refused(left_out):
         described(pool.FindMethodByName("quorepo.v1.NewService.New"))
 
 
-def test_call_options_of_each_rpc_are_consistent():
+def test_each_rpcs_idempotency_level_agrees_with_whether_it_writes_and_has_a_request_id():
     for method in all_methods():
         level = method.descriptor.GetOptions().idempotency_level
         fields = method.descriptor.input_type.fields_by_name

@@ -89,9 +89,7 @@ def probes(monkeypatch):
     return made
 
 
-def test_probe_timeout_for_a_silent_node_is_not_raised_while_another_node_is_not_ready(
-    node, probes
-):
+def test_probe_timeout_stays_1_second_for_a_silent_node_if_another_answers_not_ready(node, probes):
     node.serves(False)
     try:
         with (

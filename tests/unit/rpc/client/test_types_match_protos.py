@@ -213,7 +213,7 @@ def test_optional_number_distinguishes_zero_from_unset(age: int | None) -> None:
     assert from_message(types.ServingStatus, message).state_age_ms == age
 
 
-def test_equality_ignores_only_what_depends_on_the_call_or_its_node():
+def test_result_equality_compares_all_fields_but_a_repositorys_urls_warnings_and_lfs_count():
     ignored = {
         f"{name}.{field.name}"
         for name, kind in CLASSES.items()

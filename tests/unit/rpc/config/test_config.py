@@ -60,7 +60,9 @@ def refusal(folder: Path, text: str) -> str:
     return str(caught.value)
 
 
-def test_paths_are_relative_to_the_file_and_addresses_follow_from_listen(tmp_path: Path) -> None:
+def test_paths_resolve_from_the_config_file_and_advertised_addresses_default_to_listen(
+    tmp_path: Path,
+) -> None:
     config = load(tmp_path, GOOD)
     assert config.node.data_dir == tmp_path / "data/n1"
     assert config.auth.tokens_file == tmp_path / "secrets/tokens"
@@ -194,7 +196,7 @@ def private(path: Path, content: str) -> Path:
     return path
 
 
-def test_peers_may_be_on_other_machines(tmp_path: Path) -> None:
+def test_config_accepts_peer_addresses_that_are_not_loopback(tmp_path: Path) -> None:
     text = GOOD.replace('peer = "127.0.0.1:7423"', 'peer = "0.0.0.0:7423"')
     text = text.replace('n1 = "127.0.0.1:7423"', 'n1 = "n1.example:7423"')
     text = text.replace('n2 = "127.0.0.1:7433"', 'n2 = "10.0.0.2:7423"')

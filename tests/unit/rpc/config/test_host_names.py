@@ -58,7 +58,7 @@ def test_fqdn_is_advertised_if_the_join_list_or_public_url_implies_its_use(
     assert not is_behind_proxy(config)
 
 
-def test_node_with_the_same_short_host_name_does_not_advertise_the_joined_fqdn(configure):
+def test_node_advertises_its_short_host_name_if_the_join_lists_fqdn_may_be_another_node(configure):
     config = load_config(configure([FULL], ""), {"QUOREPO_NODE__NAME": "far1"})
     assert config.advertise.peer_address == "git1:7423"
 
@@ -70,7 +70,9 @@ def test_static_peer_list_keeps_the_short_host_name_advertised(configure):
 
 
 @pytest.mark.parametrize("name", ["git1", FULL])
-def test_the_advertised_name_fits_an_operators_certificate(configure, tmp_path, name):
+def test_advertised_grpc_host_is_the_name_in_the_configured_tls_certificate(
+    configure, tmp_path, name
+):
     issued = issue_listener_certificate(authority(), [name], datetime.datetime.now(datetime.UTC))
     (tmp_path / "own.pem").write_bytes(issued.certificate_pem)
     path = configure([FULL])

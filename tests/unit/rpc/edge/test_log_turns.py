@@ -27,7 +27,7 @@ async def is_admitted(turns, cost_us):
     return False
 
 
-async def test_while_a_large_entry_is_in_flight_smaller_entries_share_a_budget(turns):
+async def test_large_log_entry_in_flight_blocks_other_large_ones_and_limits_medium_ones(turns):
     async with turns.take(LARGE_US), turns.take(SHARED_US // 2):
         assert not await is_admitted(turns, LARGE_US)
         async with turns.take(SHARED_US // 2):
@@ -43,7 +43,9 @@ async def test_pause_delays_large_entries_but_not_small_ones(turns):
     assert await is_admitted(turns, SHARED_US)
 
 
-async def test_users_take_turns_and_a_failure_or_a_cancel_frees_the_turn(monkeypatch):
+async def test_large_log_entries_are_admitted_round_robin_by_user_despite_failures_and_cancels(
+    monkeypatch,
+):
     turns, served = LogTurns(PushSection(), EdgeMetrics()), []
     monkeypatch.setattr(log_turns, "user_served", lambda: asyncio.current_task().get_name())
 

@@ -7,7 +7,7 @@ from quorepo.rpc.edge.request.request_digest import is_other_request, joined
 A, B, C, D = (letter * 16 for letter in (b"a", b"b", b"c", b"d"))
 
 
-def test_joining_three_equal_request_digests_gives_a_single_digest():
+def test_joined_request_digest_is_unchanged_for_equal_parts_and_concatenated_otherwise():
     assert joined(A, A, A) == A
     assert joined(A, B, C) == A + B[:8] + C[:8]
 

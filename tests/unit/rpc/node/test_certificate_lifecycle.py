@@ -288,7 +288,9 @@ def test_validate_and_doctor_warn_of_certificates_that_clients_would_refuse(
 
 
 @pytest.mark.parametrize(("days", "warns"), [((-1, 6), False), ((-6, 1), True), ((-70, 25), True)])
-def test_doctors_warning_scales_with_a_certificates_lifetime(node, tmp_path, days, warns):
+def test_doctor_warns_of_expiry_earlier_for_a_long_lived_certificate_than_a_short_lived_one(
+    node, tmp_path, days, warns
+):
     node.found()
     install(tmp_path, MID.server(days=days), MID)
     config = load_config(node.path, listener_variables(tmp_path, "http"))
@@ -300,7 +302,9 @@ def test_doctors_warning_scales_with_a_certificates_lifetime(node, tmp_path, day
     ("host", "is_covered"),
     [("Git.Example.com", True), ("a.git.example.com", False), ("example.com", False)],
 )
-def test_a_certificate_for_https_needs_only_the_public_name(node, tmp_path, host, is_covered):
+def test_validate_warns_of_an_https_certificate_only_if_it_lacks_the_public_urls_host(
+    node, tmp_path, host, is_covered
+):
     install(tmp_path, MID.server("*.example.com"), MID)
     environment = listener_variables(tmp_path, "http")
     environment["QUOREPO_ADVERTISE__PUBLIC_URL"] = f"https://{host}:8443/git"
@@ -320,7 +324,9 @@ def test_documented_pre_restart_validation_fails_on_a_broken_chain(node, tmp_pat
     assert node.command(check, **listener_variables(tmp_path, "http")).exit_code == code
 
 
-def test_one_listeners_error_does_not_hide_the_others(node, tmp_path):
+def test_validate_and_doctor_report_the_expired_certificates_of_all_listeners_at_once(
+    node, tmp_path
+):
     node.found()
     environment = {}
     for name, chain in (
@@ -338,7 +344,7 @@ def test_one_listeners_error_does_not_hide_the_others(node, tmp_path):
         assert set(re.findall(r"(\w+)\.tls\.certificate_file", said)) == {"http", "grpc", "metrics"}
 
 
-def test_a_reversed_chain_is_not_blamed_on_the_key(node, tmp_path):
+def test_validate_exits_6_and_says_that_a_certificate_chain_is_in_reverse_order(node, tmp_path):
     install(tmp_path, server := MID.server())
     write_durably(tmp_path / "web.pem", pem_of([ROOT, MID, server]))
     result = node.command("config validate --files", **listener_variables(tmp_path, "http"))

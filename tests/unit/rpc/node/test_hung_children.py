@@ -178,7 +178,7 @@ def test_a_child_notices_a_hung_supervisor_and_never_waits_for_it(monkeypatch):
         assert not heartbeat.is_supervisor_hung()
 
 
-async def test_systemd_does_not_restart_a_node_that_holds_a_disk_error(monkeypatch):
+async def test_supervisor_keeps_feeding_the_systemd_watchdog_after_a_disk_error(monkeypatch):
     name = os.urandom(8).hex()
     monkeypatch.setenv("NOTIFY_SOCKET", f"@{name}")
     monkeypatch.setenv("WATCHDOG_USEC", "120000")

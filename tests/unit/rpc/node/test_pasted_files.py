@@ -272,7 +272,7 @@ def test_the_configuration_itself_may_have_a_byte_order_mark(tmp_path, encoding)
         load_config(node.path, {})
 
 
-def test_a_certificate_appended_to_a_utf16_file_is_not_silently_lost(tmp_path):
+def test_utf16_ca_file_with_an_appended_ascii_certificate_is_reported_as_mixed_encodings(tmp_path):
     node = Node(tmp_path, "member", None)
     node.paste({CA_FILES[0]: "UTF-16"})
     with (tmp_path / CA_FILES[0]).open("ab") as file:

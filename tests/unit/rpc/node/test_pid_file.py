@@ -51,7 +51,9 @@ def test_folder_created_for_the_pid_file_has_mode_0700(tmp_path: Path) -> None:
         assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
 
 
-def test_a_node_runs_once_per_configuration(tmp_path: Path) -> None:
+def test_second_start_with_the_same_configuration_is_refused_while_the_first_node_runs(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "n1.pid"
     process = start_holder(path, "/etc/n1.toml")
     try:

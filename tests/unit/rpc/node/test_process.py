@@ -87,7 +87,7 @@ def test_child_exits_at_once_if_its_parent_already_died() -> None:
         assert result.stdout == expected
 
 
-def test_a_fatal_error_in_an_edge_is_logged_and_gives_the_exit_code(
+def test_immediate_exit_on_a_fatal_error_logs_the_error_and_uses_its_exit_code(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     codes: list[int] = []

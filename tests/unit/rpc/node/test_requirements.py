@@ -92,7 +92,7 @@ def test_ext3_data_directory_gets_a_warning(tmp_path, monkeypatch) -> None:
 
 
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here")
-def test_the_doctor_examines_a_disk_that_became_read_only(tmp_path: Path) -> None:
+def test_doctor_reports_a_read_only_data_disk_without_crashing(tmp_path: Path) -> None:
     demo = prepare(tmp_path / "demo", 3, free_base_port(3))
     directory = GroupLayout(demo.nodes[0].data_dir, 0)
     directory.create()

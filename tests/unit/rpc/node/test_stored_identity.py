@@ -83,7 +83,7 @@ def test_changed_host_name_is_reported_and_the_advised_setting_fixes_it(machine,
     assert machine.start().node == "git1"
 
 
-def test_the_disk_of_another_node_is_not_blamed_on_the_host_name(machine, run):
+def test_doctor_advises_checking_the_mounts_if_the_disk_belongs_to_another_node(machine, run):
     machine.start()
     machine.data.mkdir(mode=0o700)
     NodeIdentity.open(machine.data, "git2")
@@ -93,7 +93,9 @@ def test_the_disk_of_another_node_is_not_blamed_on_the_host_name(machine, run):
     assert "check the mounts" in finding["next_step"]
 
 
-def test_a_founder_that_lost_its_tls_files_makes_no_second_ca(machine, run, tmp_path):
+def test_founding_node_that_lost_its_tls_files_refuses_to_start_until_the_ca_is_restored(
+    machine, run, tmp_path
+):
     machine.form_cluster("git2", "git3")
     ca = machine.start().ca_pem
     of_a_member = machine.tls.rename(tmp_path / "tls")

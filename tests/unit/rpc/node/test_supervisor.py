@@ -270,7 +270,9 @@ async def test_optional_child_neither_stops_the_node_nor_delays_shutdown(tmp_pat
     assert await asyncio.wait_for(running, 120) == 0
 
 
-async def test_no_child_is_restarted_alone_after_the_runtime_files_were_deleted(tmp_path) -> None:
+async def test_child_exit_after_the_runtime_files_were_deleted_restarts_the_whole_node(
+    tmp_path,
+) -> None:
     (file := tmp_path / "fifo").touch()
     edge = child("edge", "import os, sys; os.unlink(sys.argv[1]); sys.exit(1)", str(file))
     async with asyncio.timeout(20):

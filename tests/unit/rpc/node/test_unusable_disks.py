@@ -84,7 +84,7 @@ def test_disk_with_a_newer_feature_level_is_refused(data_dir, refusal, is_killed
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_holding_the_feature_level_below_the_base_is_refused(
+def test_startup_is_refused_if_this_node_holds_the_feature_level_below_the_minimum(
     data_dir, refusal, monkeypatch, is_killed
 ):
     write_disk(data_dir, BASE_LEVEL - 1, is_killed=is_killed)
@@ -124,7 +124,7 @@ def test_startup_disk_check_accepts_a_feature_level_hold_that_blocks_no_write(
     assert contents(data_dir) == before
 
 
-def test_a_newer_format_is_refused(data_dir, refusal):
+def test_state_database_of_a_newer_format_is_refused_at_startup(data_dir, refusal):
     write_disk(data_dir, LEVEL)
     edit_state(data_dir, "PRAGMA user_version=99", is_damage=False)
     assert "newer state format 99" in refusal()
@@ -138,7 +138,7 @@ def test_the_disk_of_another_node_is_refused(data_dir, refusal):
 @pytest.mark.parametrize(
     ("level", "holds"), [(4, False), (LEVEL_MIN, True), (BASE_LEVEL, True), (LEVEL, False)]
 )
-def test_the_check_changes_nothing_on_a_usable_disk(data_dir, level, holds):
+def test_startup_disk_check_changes_nothing_on_a_usable_disk(data_dir, level, holds):
     write_disk(data_dir, level, is_killed=True)
     before = contents(data_dir)
     refuse_unusable_disk(data_dir, "n1", holds_level=holds)

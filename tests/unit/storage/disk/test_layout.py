@@ -48,7 +48,9 @@ def new_repository(layout: GroupLayout) -> str:
 
 
 @pytest.mark.parametrize("object_format", list(ObjectFormat))
-def test_git_opens_the_repository(layout: GroupLayout, object_format: ObjectFormat) -> None:
+def test_newly_created_repository_is_a_valid_bare_repository_for_git(
+    layout: GroupLayout, object_format: ObjectFormat
+) -> None:
     repository_id = new_repository_id()
     ensure_repository(layout, repository_id, object_format)
     ensure_repository(layout, repository_id, object_format)

@@ -22,7 +22,9 @@ def test_root_is_refused_where_another_user_last_ran_the_node(tmp_path):
 
 
 @pytest.mark.parametrize("owner", [43210, 65534])
-def test_a_container_runs_as_root_on_a_volume_of_any_user(tmp_path, owner):
+def test_root_is_allowed_on_another_users_volume_if_it_is_new_or_root_last_ran_the_node(
+    tmp_path, owner
+):
     os.chown(tmp_path, owner, -1)
     refuse_root(tmp_path / "data")
     for name, uid in (("node.json", owner), ("boots.json", 0)):
@@ -40,7 +42,9 @@ def test_init_in_a_service_accounts_folder_creates_files_owned_by_that_account(t
 
 
 @pytest.mark.parametrize("command", ["renew", "extend-ca"])
-def test_certificates_that_root_signs_stay_with_the_nodes_user(tmp_path, command):
+def test_certificate_commands_run_as_root_leave_all_files_owned_by_the_nodes_user(
+    tmp_path, command
+):
     run_quorepo("init", tmp_path, "--bootstrap", "--name=n1", "--advertise=127.0.0.1")
     enrol(load_config(config := tmp_path / "quorepo.toml"), config)
     for name in ("node.lock", "node.key"):

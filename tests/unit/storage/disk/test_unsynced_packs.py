@@ -62,7 +62,9 @@ def test_each_file_is_opened_once_and_short_writes_continue(layout: GroupLayout)
     assert calls.open.call_count == 2
 
 
-def test_sync_covers_pack_index_and_both_folders(layout: GroupLayout) -> None:
+def test_syncing_a_pack_fsyncs_it_its_index_its_folder_and_the_quarantine_folder(
+    layout: GroupLayout,
+) -> None:
     ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
     store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX)
     synced = []

@@ -78,7 +78,9 @@ def reached(stored: StoredRepository, tips: list[bytes]) -> set[str]:
     return set(git("rev-list", *(tip.hex() for tip in tips), cwd=stored.source).stdout.split())
 
 
-def test_stored_graphs_are_used(skewed: StoredRepository, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_reader_loads_stored_commit_graphs_instead_of_scanning_the_commits(
+    skewed: StoredRepository, monkeypatch: pytest.MonkeyPatch
+) -> None:
     reader = CommitReader(fresh(skewed))
     expected = {oid: reader.get(oid) for oid in ancestors(reader, skewed.view().tips())}
     assert len(files(skewed)) == 2

@@ -181,7 +181,7 @@ def test_self_contained_pack_is_sent_bases_first_and_scanned_at_most_once(
     assert len(pushed.clone(spec)) == objects
 
 
-def test_scan_of_a_damaged_pack_is_not_stored(tmp_path):
+def test_bundling_a_damaged_pack_leaves_its_cached_scan_file_unchanged(tmp_path):
     pushed = FirstPush(tmp_path, by_id=True)
     pushed.write_older_roots()
     older = pushed.roots.read_bytes()

@@ -463,7 +463,7 @@ def test_v2_wanted_refs_are_resolved_and_named_before_the_pack() -> None:
         upload_pack.resolve_wanted_refs(request, {b"HEAD": A}.get)
 
 
-def test_v2_sideband_all_frames_every_line_and_no_marker() -> None:
+def test_v2_sideband_all_puts_every_line_but_not_the_delimiter_on_a_sideband() -> None:
     body = v2(b"fetch", b"sideband-all", b"want " + AX, b"have " + BX)
     request = fetch_parser.parse_v2_request(body)
     assert isinstance(request, FetchRequest)

@@ -165,7 +165,7 @@ def test_a_sparse_checkout_does_not_read_the_whole_tree(wide):
     assert get.call_count < 20
 
 
-def test_reachability_check_reads_more_ref_tips_only_if_the_first_miss_a_wanted_blob(
+def test_reachability_check_reads_further_ref_tips_only_if_a_wanted_blob_is_not_yet_found(
     wide, monkeypatch
 ):
     reader, line, files = wide
@@ -183,7 +183,7 @@ def test_reachability_check_of_an_old_checkouts_blobs_needs_few_lookups(wide):
     assert lookup.call_count < 400
 
 
-def test_a_checkout_of_a_hidden_commit_makes_none_of_its_files_visible(wide):
+def test_request_for_many_blobs_is_not_found_if_only_a_hidden_commit_reaches_one_of_them(wide):
     reader, line, files = wide
     visible = reachability.VisibleObjects(reader, line[1:2])
     assert all(oid in visible for oid in files[0][:100])

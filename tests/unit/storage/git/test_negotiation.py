@@ -81,7 +81,7 @@ def test_deepen_sets_no_shallow_boundary_in_a_branch_that_the_client_has(repo):
     assert answer(repo, deepen(repo, repo.main[9], repo.side)).shallow == ()
 
 
-def test_haves_do_not_move_the_boundary_before_protocol_2(repo):
+def test_haves_do_not_move_the_shallow_boundary_in_protocol_v0(repo):
     first = answer(repo, deepen(repo, version=0))
     later = answer(repo, deepen(repo, repo.main[9], repo.side, version=0))
     assert first.shallow == later.shallow == (repo.main[3],)
@@ -96,7 +96,7 @@ def test_deepen_waits_for_all_haves_if_another_branch_crosses_the_new_boundary(r
     assert not answer(repo, replace(request, depth=1, haves=(repo.side, *FULL_ROUND))).ready
 
 
-def test_an_absolute_depth_does_not_wait_for_other_branches(repo):
+def test_fetch_with_an_absolute_depth_gets_ready_without_the_haves_of_other_branches(repo):
     ends = repo.main[5], repo.other
     found = answer(repo, fetch(repo, repo.main[9], *FULL_ROUND, client_shallow=ends, depth=7))
     assert (found.ready, found.shallow) == (True, (repo.main[3],))

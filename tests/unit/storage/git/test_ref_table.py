@@ -128,7 +128,7 @@ def with_head(rows: list[RefRow], head: bytes | None) -> list[bytes]:
     return lines
 
 
-def test_a_push_leaves_the_blocks_that_it_did_not_touch_alone() -> None:
+def test_updating_two_refs_rewrites_only_the_two_table_blocks_that_hold_them() -> None:
     rows: list[RefRow] = [(b"refs/heads/b%05d" % n, b"%020d" % n, None) for n in range(5000)]
     table = RefTable.of(rows, ObjectFormat.SHA1)
     new = table.patched({b"refs/heads/b02500x": (b"n" * 20, None), b"refs/heads/b00001": None})

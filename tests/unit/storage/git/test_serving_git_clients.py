@@ -132,7 +132,7 @@ def test_fetch_without_common_history_succeeds(
     check(ours)
 
 
-def test_fetch_after_diverging_negotiates(
+def test_fetch_with_many_local_commits_finds_the_common_history_and_gets_a_small_pack(
     stored: StoredRepository, url: str, version: list[str], tmp_path: Path
 ) -> None:
     """Many local commits on top of an old state: the common ones are found in several rounds."""

@@ -236,7 +236,9 @@ def line_of_commits(count: int) -> list[Change]:
     return [Change((n - 1,) if n else (), 1_700_000_000 + n, (("a", n),)) for n in range(count)]
 
 
-def test_partial_pack_reuse_gets_new_deltas_and_sends_no_object_twice(monkeypatch) -> None:
+def test_thin_fetch_that_reuses_part_of_a_pack_is_smaller_and_sends_no_object_twice(
+    monkeypatch,
+) -> None:
     with stored(line_of_commits(5), []) as (repository, commits):
         source = repository.source
         git("repack", "-adfq", "--window=0", cwd=source)

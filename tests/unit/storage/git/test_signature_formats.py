@@ -146,7 +146,7 @@ def test_forged_subkey_binding_does_not_extend_the_expiry(history):
     )
 
 
-def test_a_deleted_user_id_does_not_keep_an_extended_key_expired(history):
+def test_expired_key_is_valid_again_after_an_update_that_extends_it_with_a_new_user_id(history):
     old, new = history.exports["expired as primary"], history.exports["replaced"]
     assert "expired" in signature_formats.validity_of(old)[1]
     extended = signature_formats.merge_certificates(old, new)
@@ -174,7 +174,9 @@ def test_sequoia_generated_keys_sign_and_verify(suite):
 
 
 @pytest.mark.parametrize("header", [b"\xc8\xff", b"\xa2", b"\xa3"], ids=["new", "old", "open"])
-def test_a_compressed_packet_never_reaches_the_parser(header, monkeypatch):
+def test_compressed_openpgp_packet_in_a_key_or_signature_is_refused_before_parsing(
+    header, monkeypatch
+):
     key = pysequoia.Tsk.generate("ada")
     body = b"\2" + zlib.compress(b"\xcb\x06b" + bytes(5))
     packet = header + len(body).to_bytes(4) * (header != b"\xa3") + body

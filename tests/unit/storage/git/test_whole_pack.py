@@ -130,7 +130,7 @@ def test_blobless_and_treeless_clones_reuse_part_of_the_stored_pack(
 
 
 @pytest.mark.parametrize("hashed_bytes_max", [0, 1 << 20])
-def test_concatenated_packs_are_hashed_up_front_only_below_a_size_limit(
+def test_clone_of_concatenated_packs_gets_a_precomputed_checksum_only_below_a_size_limit(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hashed_bytes_max: int
 ) -> None:
     set_thresholds(monkeypatch, whole_objects_min=1 << 20, hashed_bytes_max=hashed_bytes_max)

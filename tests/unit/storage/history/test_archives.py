@@ -98,7 +98,7 @@ def assert_written_as_by_tarfile(entries, moment=1, comment=""):
 
 
 @pytest.mark.parametrize("moment", [0, 1_700_000_000, -1, 8**11 - 1, 8**11])
-def test_tar_headers_have_the_bytes_of_tarfile(moment):
+def test_tar_headers_are_byte_identical_to_those_of_pythons_tarfile(moment):
     """Packages pin the checksums of archives, which earlier releases wrote with `tarfile`."""
     names = (b"a", b"d/100%b", b"~" * 99, b"~" * 100, b"~" * 101, "é".encode(), b"caf\xe9")
     entries = [
@@ -109,7 +109,7 @@ def test_tar_headers_have_the_bytes_of_tarfile(moment):
     assert_written_as_by_tarfile(entries, moment, "c" * 40)
 
 
-def test_a_tar_has_the_padding_of_tarfile():
+def test_tar_is_padded_exactly_as_by_pythons_tarfile():
     assert_written_as_by_tarfile([])
     for size in (0, 1, 511, 512, 513, 8703, 8704, 8705, 9728, 600_001):
         for count in (1, 3):

@@ -45,7 +45,9 @@ def bundle_of(store, refs, tmp_path):
 
 @pytest.mark.parametrize("object_format", ObjectFormat)
 @pytest.mark.parametrize("shape", SHAPES)
-def test_a_bundle_has_the_bytes_of_a_copied_pack_and_git_takes_it(tmp_path, shape, object_format):
+def test_bundle_holds_the_same_pack_as_a_clone_and_git_can_fetch_from_it(
+    tmp_path, shape, object_format
+):
     store, refs = stored(tmp_path, shape, object_format)
     bundle = bundle_of(store, refs, tmp_path)
     assert not (tmp_path / "temporary").exists()
@@ -70,7 +72,9 @@ def test_a_bundle_has_the_bytes_of_a_copied_pack_and_git_takes_it(tmp_path, shap
         ("a little of a pack", 4096),
     ],
 )
-def test_no_damaged_byte_of_a_pack_enters_a_bundle(tmp_path, shape, offset):
+def test_bundling_a_pack_with_a_flipped_bit_fails_with_a_damaged_pack_error(
+    tmp_path, shape, offset
+):
     store, refs = stored(tmp_path, shape)
     bundle_of(store, refs, tmp_path)
 

@@ -202,7 +202,9 @@ def test_all_renames_of_a_large_moved_folder_are_found_quickly(
     assert found == [Change(*pair, 100) for pair in zip(old, new, strict=True)]
 
 
-def test_a_file_above_the_limit_has_a_patch_if_it_only_moves(stored: StoredHistory) -> None:
+def test_oversized_file_that_is_renamed_without_changes_still_gets_its_rename_patch(
+    stored: StoredHistory,
+) -> None:
     history = stored.history
     files = [one.new for one in changed_paths(history, None, stored.tree(stored.commits[0]))]
     old = next(side for side in files if side.is_regular and history.size(side.oid) > 1)
@@ -232,7 +234,9 @@ def test_only_files_whose_sizes_allow_a_rename_are_scored(stored, monkeypatch, p
         assert len(numbers) <= len(possible) + 1  # the lower bound is rounded down
 
 
-def test_long_and_repeated_lines_are_scored_as_by_git(tmp_path: Path) -> None:
+def test_rename_similarity_of_files_with_long_and_repeated_lines_matches_git(
+    tmp_path: Path,
+) -> None:
     stored = StoredHistory(tmp_path / "r", 1, 1)
     letters = random.Random(1).randbytes(500).hex().encode()  # git's hashes of these do not collide
     lines = [letters[size : 2 * size] + b"\n" for size in (0, 62, 63, 64, 65, 200)]

@@ -87,7 +87,7 @@ def test_common_prefix_and_suffix_are_measured_in_bytes() -> None:
         assert common_prefix_length(text, one) == len(text)
 
 
-def test_one_differing_bit_is_found_at_every_place() -> None:
+def test_common_prefix_and_suffix_end_at_a_single_differing_bit_at_any_position() -> None:
     for place in range(600):
         other = bytes(place) + bytes([1 << place % 8]) + bytes(599 - place)
         assert common_prefix_length(bytes(700), other) == place

@@ -97,7 +97,7 @@ def test_a_file_counts_as_changed_where_a_new_commit_differs_from_all_its_parent
     assert [one.first for one in found] == [*cases.values()]
 
 
-def test_a_merge_changes_a_file_unless_a_clean_merge_gives_the_same(commits):
+def test_merge_is_reported_as_changing_a_file_unless_it_matches_the_clean_merge_result(commits):
     old, owners = {"art/a": b"1"}, {"art/a": b"2"}
     base, unrelated = commits.add(old), commits.add({"text": b""})
     main = commits.add(owners, base)
@@ -131,7 +131,7 @@ def test_forced_update_reports_files_whose_changes_it_discards(commits):
     assert [one.first for one in found] == [[b"a"]] * len(discards) + [[]] * len(keeps)
 
 
-def test_a_criss_cross_merge_cannot_undo_a_change(commits):
+def test_criss_cross_merge_that_undoes_the_latest_edit_of_a_file_is_reported_as_a_change(commits):
     base = commits.add({"a": b"1"})
     owners = commits.add({"a": b"2"}, base)
     side = commits.add({"a": b"1", "b": b""}, base)
@@ -143,7 +143,7 @@ def test_a_criss_cross_merge_cannot_undo_a_change(commits):
     assert [one.first for one in found] == [[], [b"a"]]
 
 
-def test_another_spelling_of_a_mode_does_not_change_a_locked_file(commits):
+def test_mode_change_from_100664_to_100644_does_not_count_as_changing_a_locked_file(commits):
     first = commits.add({"art/a": ("100664", b"a")})
     usual = commits.add({"art/a": b"a"}, first)
     program = commits.add({"art/a": ("100775", b"a")}, first)

@@ -121,7 +121,7 @@ def test_a_tree_has_the_lfs_files_that_git_lfs_checks_out(tmp_path, content, is_
 
 
 @pytest.mark.parametrize("size", [1, 4, 1000])
-def test_all_pages_of_changes_cost_one_comparison(stored, comparisons, size):
+def test_paging_through_all_changed_files_computes_the_diff_only_once(stored, comparisons, size):
     changes, _ = pages_of(stored, Caches(), size)
     assert len(comparisons) == 1
     ends = stored.commits[-10], stored.commits[0]

@@ -9,7 +9,9 @@ from quorepo.storage.workers.cpu_time import CpuBudget
 
 
 @pytest.mark.parametrize("batch_bytes", [1, 500, 1 << 20])
-def test_results_and_limits_do_not_depend_on_batches(tmp_path, monkeypatch, batch_bytes):
+def test_search_matches_git_grep_and_obeys_its_limits_at_any_batch_size(
+    tmp_path, monkeypatch, batch_bytes
+):
     monkeypatch.setattr(search, "_BATCH_BYTES", batch_bytes)
     stored = StoredHistory(tmp_path / "r", 5, 40)
     tree = stored.tree("b0")

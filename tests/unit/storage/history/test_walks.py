@@ -166,7 +166,9 @@ def test_unresolvable_revision_is_refused(
         resolve(stored.history, text.encode(), refs.get)
 
 
-def test_a_very_short_prefix_finds_objects_but_is_no_revision(stored: StoredHistory) -> None:
+def test_one_digit_id_prefix_works_in_a_pack_lookup_but_is_not_found_as_a_revision(
+    stored: StoredHistory,
+) -> None:
     ids = sorted(
         stored.git("cat-file", "--batch-all-objects", "--batch-check=%(objectname)").split()
     )

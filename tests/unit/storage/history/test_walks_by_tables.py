@@ -333,7 +333,7 @@ def test_folder_last_commit_search_reuses_an_earlier_result(long):
     assert traced.found == [(b"7", marker)]
 
 
-def test_a_search_looks_up_few_commits_by_their_ids(long):
+def test_log_filtered_by_author_on_a_long_history_needs_few_commit_lookups(long):
     history = History(long.objects)
     with mock.patch.object(history, "commit", wraps=history.commit) as looked_up:
         assert not list(commits_of(history, LogQuery((long.oids[-1],), author=b"Bob")))

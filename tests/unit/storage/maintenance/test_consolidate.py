@@ -279,7 +279,7 @@ def test_check_of_a_merged_pack_finds_its_file_in_another_repositorys_folder(
 
 
 @pytest.mark.parametrize("move", ["promotion", "deletion", "undeletion", "merge"])
-def test_check_succeeds_if_the_new_pack_is_moved_concurrently(
+def test_check_of_a_merged_pack_succeeds_while_another_repository_moves_its_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, move: str
 ) -> None:
     """Another repository has the same pack. `repo optimize` was refused after `repo undelete`."""
@@ -438,7 +438,7 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
 
 
 @pytest.mark.parametrize("is_closed", [True, False])
-def test_merge_avoids_per_pack_lookups_and_reads_trees_only_if_self_contained(
+def test_merge_does_no_multi_pack_lookups_and_reads_trees_only_for_a_self_contained_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_closed: bool
 ) -> None:
     monkeypatch.setattr(consolidate, "ROOTS_OBJECTS_MIN", 1)

@@ -107,7 +107,7 @@ def test_edited_and_renamed_file_packs_about_as_small_as_with_git(tmp_path, shap
     history.store.fsck(history.head)
 
 
-def test_the_deltas_of_pushes_are_reversed_without_a_search(tmp_path):
+def test_pack_merge_stores_the_newest_version_whole_by_reversing_the_pushed_deltas(tmp_path):
     history = History(tmp_path)
     history.edit(5, thin=True)
     with mock.patch.object(merger, "make_delta", side_effect=AssertionError):
@@ -175,7 +175,7 @@ def test_sampling_detects_one_edited_file_among_unrelated_versions(tmp_path, is_
     assert consolidate(store, gain_min=0.1, may_estimate=True) is not None
 
 
-def test_a_long_history_needs_one_whole_copy_and_bounded_chains(tmp_path):
+def test_often_edited_file_is_stored_as_one_whole_copy_and_delta_chains_of_bounded_depth(tmp_path):
     history = History(tmp_path)
     for _ in range(3):
         history.edit(60)

@@ -106,7 +106,7 @@ def test_one_run_takes_a_bounded_number_of_packs_and_objects() -> None:
     assert len(within(packs, RewriteLimit(1 << 40, object_count=300), geometric)) == 100
 
 
-def test_packs_that_are_too_large_for_one_run_do_not_make_every_run_large() -> None:
+def test_merges_of_small_packs_copy_little_even_beside_packs_too_large_to_merge() -> None:
     """The two large packs break the progression for ever, so it always names all packs."""
     packs, copied = sizes(9000, 9001), 0
     for number in range(5000):

@@ -299,7 +299,9 @@ def test_a_prune_refuses_a_repository_that_lacks_a_refs_commit(tmp_path: Path) -
         retained_objects(store.packs, [first], [], store.packs)
 
 
-def test_the_walk_enters_folders_and_reads_each_commit_once(tmp_path: Path, monkeypatch) -> None:
+def test_reachability_walk_finds_files_in_subfolders_and_reads_no_object_twice(
+    tmp_path: Path, monkeypatch
+) -> None:
     """Every commit has the two before it as parents, so the paths to the first one are many."""
     store, writer, commits = PackStore(tmp_path), PackWriter(), []
     folder = tree(("100644", b"file", object_id(BLOB, b"deep")))
@@ -354,7 +356,9 @@ def test_a_prune_refuses_a_repository_that_lacks_a_needed_file(tmp_path: Path) -
         retained_objects(store.packs, [object_id(TREE, root)], [], store.packs)
 
 
-def test_prune_frees_the_retained_id_set_before_merging(tmp_path: Path, monkeypatch) -> None:
+def test_prune_frees_its_in_memory_set_of_reachable_ids_before_merging_packs(
+    tmp_path: Path, monkeypatch
+) -> None:
     store, retained, merge_packs = PackStore(tmp_path), set(), maintenance_jobs.merge_packs
     heads = three_commits(store)
     in_one_pack(store)

@@ -126,7 +126,7 @@ def test_videos_and_sounds_become_links():
     assert [(tag, each.get("href")) for tag, each in found[1:]] == [("a", url) for url in urls]
 
 
-def test_layout_attributes_stay():
+def test_html_layout_attributes_such_as_align_and_width_survive_sanitizing():
     starts = [
         '<table align="center" width="80%"',
         '<th width="9" valign="top"',
@@ -230,7 +230,7 @@ def test_prose_between_two_horizontal_rules_is_not_treated_as_front_matter(text)
     assert [tag for tag, _ in elements(f"---\n{text}\n\n---\n")] == ["hr", "p", "hr"]
 
 
-def test_every_fragment_finds_its_anchor():
+def test_every_link_within_a_rendered_document_points_to_a_unique_existing_anchor():
     names = ["हिन्दी", "About", "own", "logo-", "logo", "Mixed", "mixed", "top", "a-1-1", "cell"]
     found = elements(
         '# हिन्दी\n<h2 id="own">About</h2>\n\n# Logo ![b](https://example.org/b)\n# Top\n'

@@ -63,7 +63,7 @@ def test_rtl_sentence_is_one_bidi_isolate_with_or_without_highlighting(expected)
         'f("⟦AB CD⟧ ", x, " ⟦EF GH⟧")',
     ],
 )
-def test_code_and_data_keep_their_order_with_and_without_colours(expected):
+def test_rtl_words_in_code_and_data_files_are_bidi_isolated_with_or_without_highlighting(expected):
     line = source(expected)
     names = "deploy", "a.csv", "a.sh", "README.py", "CMakeLists.txt", "README/run"
     found = [file_html(name, line) for name in names]
@@ -87,13 +87,13 @@ def test_highlighting_isolates_rtl_prose_separately_from_code(name, expected):
     assert isolates("\n".join(lines)) == expected.translate(HEBREW)
 
 
-def test_the_code_of_a_rendered_document_keeps_its_order():
+def test_rtl_words_in_markdown_code_spans_and_fences_are_bidi_isolated():
     text = source("`mv AB 1 2`\n\n```sh\nmv AB 1 2 # CD 5 EF\n```\n")
     rendered = render_markdown(text, Links("/blob", "/raw", b"", "/a.git", "/"), 60)
     expected = "mv ⟦AB⟧ 1 2\nmv ⟦AB⟧ 1 2 # ⟦CD 5 EF⟧"
     assert isolates(rendered).strip() == expected.translate(HEBREW)
 
 
-def test_a_path_keeps_the_order_of_its_parts():
+def test_each_rtl_part_of_a_path_is_bidi_isolated_separately():
     expected = "⟦AB⟧ 5 ⟦CD⟧/⟦EF⟧, ⟦GH⟧.txt"
     assert isolates(isolate_phrases(source(expected))) == expected.translate(HEBREW)

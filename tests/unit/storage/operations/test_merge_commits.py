@@ -76,7 +76,7 @@ def test_unrelated_histories_are_merged_only_on_request(history):
     assert history.objects.tree_of(tip) == history.merge_of_git(*sides)
 
 
-def test_a_resolution_is_refused_if_one_side_contains_the_other(history):
+def test_conflict_resolution_is_refused_if_one_side_is_an_ancestor_of_the_other(history):
     new = history.commit(A | B, old := history.commit(A))
     for sides in ((old, new), (new, old)):
         with pytest.raises(InvalidArgument, match="no conflict for 'a'"):
@@ -174,7 +174,7 @@ def test_a_rebase_replays_no_more_commits_than_its_limit(history):
     assert refusal.value.metadata["limit"] == "api.rebase_commits_max"
 
 
-def test_a_branch_on_top_of_the_target_keeps_its_commits_and_gets_no_warning(history):
+def test_rebase_of_a_branch_already_on_top_of_the_target_changes_nothing_and_does_not_warn(history):
     ours = history.commit(A | {"aux": b"Windows refuses this name"}, onto := history.commit(A))
     answer = {"commit": ours.hex(), "replayed": 0, "dropped": 0}
     assert history.combine(rebase(ours, onto)) == (ours, answer)
@@ -186,7 +186,7 @@ def test_a_rebase_leaves_out_the_commits_of_its_upstream(history):
     assert (history.objects.parents_of(tip), history.files(tip)) == ([onto], A | C)
 
 
-def test_a_rebase_leaves_out_a_merge_even_on_top_of_the_target(history):
+def test_rebase_drops_a_merge_commit_even_if_the_branch_already_contains_the_target(history):
     onto, topic = history.forked(A, A | B, A | C)
     tip, answer = history.combine(rebase(history.commit(A | B | C, topic, onto), onto))
     assert (answer["replayed"], answer["dropped"]) == (1, 0)
@@ -242,7 +242,7 @@ def unverified(commit):
     return f"quorepo from unverified {commit.hex()[:12]}"
 
 
-def test_squash_names_an_unsigned_commit_as_unverified_but_a_merge_does_not(history):
+def test_squash_of_an_unsigned_commit_marks_the_committer_unverified_but_a_merge_does_not(history):
     ours, unsigned = history.forked(A, A | B, A | C)
     theirs = history.commit(A | C | D, unsigned, sign=by_user)
     assert committer(history, merge(ours, theirs, "squash")) == unverified(unsigned)
@@ -259,7 +259,9 @@ def test_conflict_resolution_is_signed_on_behalf_of_the_caller(history, operatio
     assert committer(history, operation(ours, rival, resolved=THEIR_A)) == "quorepo for ada"
 
 
-def test_cherry_pick_of_a_signed_merge_names_its_unsigned_commit_as_unverified(history):
+def test_cherry_pick_of_a_signed_merge_of_an_unsigned_commit_marks_the_committer_unverified(
+    history,
+):
     mainline, unsigned = history.forked(A, A | B, A | C)
     both = history.commit(A | B | C, mainline, unsigned, sign=by_user)
     assert committer(history, pick(mainline, both, mainline=1)) == unverified(unsigned)
@@ -270,12 +272,12 @@ def test_revert_is_signed_on_behalf_of_the_caller(history):
     assert committer(history, pick(both, both, mainline=1, revert=True)) == "quorepo for ada"
 
 
-def test_cherry_pick_of_an_unsigned_root_names_it_as_unverified(history):
+def test_cherry_pick_of_an_unsigned_root_commit_marks_the_committer_unverified(history):
     root = history.commit(B)
     assert committer(history, pick(history.commit(A), root)) == unverified(root)
 
 
-def test_a_users_signature_covers_unsigned_ancestors_but_the_servers_does_not(history):
+def test_replayed_child_of_an_unsigned_commit_is_verified_if_user_signed_not_server_signed(history):
     ours, unsigned = history.forked(A, A | B, A | C)
     for signed, name in ((by_user, "quorepo"), (by_server, unverified(unsigned))):
         change = history.commit(A | C | D, unsigned, sign=signed)

@@ -220,7 +220,7 @@ def test_ambiguous_rename_is_resolved_at_the_new_path(tmp_path):
         resolve(b"elsewhere", "content", EDITED)
 
 
-def test_clear_best_match_among_same_named_files_is_no_conflict(tmp_path):
+def test_edit_merges_as_in_git_if_one_of_two_same_named_moved_files_clearly_matches_best(tmp_path):
     base = {"old/a/f": MAKE, "old/b/f": like(85)}
     moved = {path.replace("old", "new"): b"new\n" + text for path, text in base.items()}
     made = Merging(tmp_path, three(base, moved, base | {"old/a/f": MAKE + b"end\n"}))
@@ -262,7 +262,7 @@ def test_criss_cross_merge_resolves_a_mode_as_git_does(tmp_path, modes):
     assert made.merge() == made.merge_of_git() != CONFLICT
 
 
-def test_mainline_one_is_the_parent_of_an_ordinary_commit(tmp_path):
+def test_cherry_pick_of_a_non_merge_commit_accepts_mainline_1_and_refuses_mainline_2(tmp_path):
     made = Merging(tmp_path, three({}, {"a": TEXT}, {"b": MAKE}))
     pick = {"ours": made.oid("ours"), "commit": made.oid("theirs"), "allow_empty": 0, "revert": 0}
     assert made.run("pick", **pick, mainline=1)[0] == made.run("pick", **pick, mainline=0)[0]
@@ -440,12 +440,14 @@ def test_replayed_non_utf8_commit_is_converted_or_keeps_its_encoding_header(
         assert b"\nencoding " not in head
 
 
-def test_a_move_does_not_replace_a_file_that_the_other_side_added(tmp_path: Path) -> None:
+def test_move_onto_a_path_that_the_other_side_added_conflicts_as_in_git(tmp_path: Path) -> None:
     made = Merging(tmp_path, three({"a": TEXT}, {"b": TEXT}, {"a": EDITED, "b": MAKE}))
     assert made.merge() == made.merge_of_git() == CONFLICT
 
 
-def test_a_third_merge_base_is_merged_against_both_earlier_ones(tmp_path: Path) -> None:
+def test_merge_with_three_merge_bases_matches_git_if_one_base_undid_an_edit_of_another(
+    tmp_path: Path,
+) -> None:
     """Only the second base shares the edit with the third, and it has undone that edit."""
     others = {"one": MAKE, "three": b"3"}
     history = (

@@ -67,7 +67,7 @@ def test_file_added_to_a_folder_that_the_other_side_moved_conflicts_as_in_git(hi
         assert (history.merge_of_git(ours, theirs) is None) == isinstance(made, Conflicts)
 
 
-def test_resolutions_move_keep_or_drop_the_file(history):
+def test_file_added_to_a_moved_folder_can_be_resolved_by_moving_keeping_or_deleting_it(history):
     script, moved = (EXECUTABLE, NEW), {"new/a": A}
     forked = history.forked({"old/a": A}, moved, {"old/a": A, "old/n": script})
     for sides, adder in (forked, "theirs"), (forked[::-1], "ours"):
@@ -83,7 +83,9 @@ def test_resolutions_move_keep_or_drop_the_file(history):
             resolve(history, sides, keep)
 
 
-def test_if_a_moved_folder_has_the_new_files_name_that_path_is_resolved_only_by_content(history):
+def test_new_file_whose_name_is_taken_in_the_moved_folder_needs_explicit_content_to_go_there(
+    history,
+):
     base, moved = {"old/a": A, "new/n": B}, {"new/a": A, "new/n": B}
     sides = history.forked(base, moved, base | {"old/n": NEW})
     drop = b"old/n", "delete"
@@ -107,6 +109,6 @@ def test_a_file_that_was_renamed_into_the_folder_keeps_both_edits(history, side)
     assert resolve(history, sides, (b"new/f", side)) == {"new/a": A, "new/f": text(n2="x", n17="y")}
 
 
-def test_a_new_file_is_listed_beside_other_conflicts(history):
+def test_conflict_of_a_file_added_to_a_moved_folder_is_listed_with_the_other_conflicts(history):
     sides = history.forked({"old/a": A}, {"new/a": A, "f": B}, {"old/a": A, "old/n": NEW, "f": C})
     assert [one.path for one in combine(history, merge(*sides)).first] == [b"f", b"new/n"]

@@ -173,7 +173,7 @@ def test_headers_are_read_as_git_reads_them(repository, name):
         b"2030-01-31 +01:00",
     ],
 )
-def test_a_date_is_refused_if_a_part_of_it_would_be_dropped(repository, date):
+def test_mail_whose_date_header_can_be_only_partly_parsed_is_refused(repository, date):
     mail = b"From: A <a@b>\nDate: %b\nSubject: s\n\n" % date + BODY
     with pytest.raises(Rejected, match="`Date:` is"):
         repository.ours(repository.base, mail, mails=True)
@@ -255,7 +255,7 @@ def test_hunk_that_fits_twice_is_ambiguous_if_another_hunk_needed_an_offset(sett
 @pytest.mark.parametrize(
     "hunk", [b"@@ -5,2 +5,2 @@\n b\n-c\n+C\n", b"@@ -5,3 +11,3 @@\n b\n-c\n+C\n a\n"]
 )
-def test_an_edited_hunk_that_git_would_move_stays_at_its_line_in_an_unchanged_file(
+def test_hand_edited_ambiguous_hunk_applies_at_its_stated_line_if_the_files_blob_id_matches(
     repository, hunk
 ):
     index = b"index %b..1234567\n" % repository.oid("main:twice").encode()
@@ -294,7 +294,7 @@ def test_unambiguous_hunk_is_applied_at_an_offset_with_a_warning(repository, lin
         repository.ours(repository.base, diff)
 
 
-def test_already_appended_lines_are_refused(repository):
+def test_patch_that_appends_lines_is_refused_if_it_was_already_applied(repository):
     diff = DIFF + b"@@ -30 +30,2 @@\n line 29\n+end\n"
     with pytest.raises(Rejected, match="do not end the file"):
         repository.ours(repository.tip, diff, unambiguous=True)
@@ -321,7 +321,9 @@ def test_the_diff_of_another_tool_gives_the_tree_of_git_apply(repository, diff):
     assert repository.ours(repository.base, diff)["tree"] == repository.apply(repository.base, diff)
 
 
-def test_a_diff_of_two_folders_creates_and_deletes(repository, tmp_path):
+def test_recursive_diff_of_two_folders_creates_and_deletes_files_as_git_apply_does(
+    repository, tmp_path
+):
     files = {"old/text": LINES, "new/text": LINES[7:], "old/emptied": "all\n", "new/a b": "new\n"}
     for name, content in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -473,7 +475,7 @@ def test_patch_over_the_commit_file_or_byte_limit_is_refused(repository, limit):
         repository.ours(repository.base, mails, mails=True, **{limit: 1})
 
 
-def test_corrupted_patch_raises_only_rejected(repository):
+def test_randomly_corrupted_patch_is_either_applied_or_refused_cleanly(repository):
     mails, chance = repository.run("format-patch", "--stdout", "-2", "main"), random.Random(1)
     refused = 0
     for _ in range(300):

@@ -28,7 +28,9 @@ def test_ref_name_invalid_on_windows_or_macos_gets_a_warning(name):
         ("a/" * 300 + "x", "a/" * 300 + "X"),
     ],
 )
-def test_case_or_unicode_variants_get_a_warning_if_one_is_new(one, other):
+def test_refs_differing_only_in_case_or_unicode_form_get_a_warning_if_one_of_them_is_new(
+    one, other
+):
     assert unportable_warning(branches(one), branches(other))
     assert unportable_warning(branches(other), branches(one, other))
     assert unportable_warning(branches(one, other))

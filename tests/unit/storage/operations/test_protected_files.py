@@ -57,7 +57,7 @@ def test_each_kind_of_change_is_found_also_if_a_later_commit_undoes_it(commits, 
     assert found(commits, [base], *tips) == [(path, change), (path, change), None]
 
 
-def test_another_spelling_of_a_mode_is_no_change(commits):
+def test_mode_100664_versus_100644_does_not_count_as_a_change_of_a_protected_file(commits):
     base = commits.add(FIRST | {CI: ("100664", TEXT)})
     usual = commits.add(FIRST | {"code": b"2"}, base)
     edited, other = commits.add(FIRST | {CI: TOP}, base), commits.add(FIRST | {CI: END}, base)
@@ -85,7 +85,7 @@ def test_protected_file_changes_are_found_in_pushed_tags_and_in_refs_to_trees(co
     assert found(commits, [base], *tags, *trees) == [None, (CI, change), (CI, b""), None, (CI, b"")]
 
 
-def test_merge_must_keep_the_newer_version_of_a_protected_file(commits):
+def test_merge_is_refused_unless_it_keeps_the_newer_version_of_a_protected_file(commits):
     base = commits.add(FIRST)
     main = commits.add(FIRST | {CI: TOP}, base)
     topic = commits.add(FIRST | {"code": b"2"}, base)
@@ -141,7 +141,7 @@ def test_merge_of_a_protected_file_too_large_to_verify_is_refused(commits, monke
     assert found(commits, sides, *merges) == [(CI, oid) for oid in merges]
 
 
-def test_a_change_to_or_from_the_empty_tree_is_found(commits):
+def test_commit_to_or_from_the_empty_tree_is_reported_as_changing_a_protected_file(commits):
     base = commits.add(FIRST)
     emptied = commits.add({}, base)
     filled = commits.add(FIRST, emptied)
@@ -150,7 +150,7 @@ def test_a_change_to_or_from_the_empty_tree_is_found(commits):
     assert found(commits, [emptied], filled) == [(CI, filled)]
 
 
-def test_ref_cannot_gain_protected_files_by_pointing_to_or_from_a_tree(commits):
+def test_gaining_protected_files_by_moving_a_ref_to_or_from_a_tree_object_is_refused(commits):
     base = commits.add({"code": b""})
     main = commits.add(FIRST, base)
     moves = (base, commits.tree(FIRST)), (commits.tree({"code": b""}), main)
@@ -160,7 +160,9 @@ def test_ref_cannot_gain_protected_files_by_pointing_to_or_from_a_tree(commits):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_random_merges_must_keep_the_newest_reachable_protected_version(commits, seed):
+def test_random_merges_are_refused_unless_they_keep_the_newest_version_of_a_protected_file(
+    commits, seed
+):
     """An editor switches between two versions on main, so their content says nothing of age."""
     chance, versions = random.Random(seed), (TEXT, TOP)
     main = commits.add(FIRST)
@@ -194,7 +196,7 @@ def test_non_default_branch_may_gain_an_approved_protected_file_edit_but_not_los
     assert found(commits, [main], *gains, (main, rebased), is_default=True) == [moved] * 3 + [None]
 
 
-def test_ref_may_drop_a_protected_file_edit_only_to_match_the_branch_it_may_follow(commits):
+def test_force_push_dropping_a_protected_edit_is_refused_unless_the_files_then_match_main(commits):
     base = commits.add(FIRST)
     main = commits.add(FIRST | {CI: TOP}, base)
     editors = commits.add(FIRST | {CI: END, "ci/jobs/extra": b""}, base)

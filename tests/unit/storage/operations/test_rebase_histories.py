@@ -99,7 +99,7 @@ def lines_of(contents):
     return {word[:2]: int(word[3:]) for word in words if "=" in word}
 
 
-def test_retried_rebase_drops_no_change_missing_from_the_result(tmp_path):
+def test_retried_rebase_conflicts_rather_than_skip_a_commit_whose_change_would_be_lost(tmp_path):
     off, on, raised, again = (1, {"a1": 1}), (2, {"a1": 0}), (3, {"b1": 1}), (SQUASHED, {"b1": 2})
     both = (2, on[1] | raised[1])
     histories = [

@@ -92,7 +92,7 @@ def test_a_rename_merges_as_in_git(history, case):
     assert outcome(history, one, other) == outcome(history, other, one) == wanted
 
 
-def test_a_file_that_both_sides_deleted_is_no_conflict_beside_new_files(history):
+def test_file_deleted_by_both_sides_merges_cleanly_when_each_side_also_adds_a_file(history):
     sides = history.forked({"old": TEXT}, {"a": b"a\n"}, {"b": b"b\n"})
     assert outcome(history, *sides) == {"a": b"a\n", "b": b"b\n"}
 

@@ -107,7 +107,9 @@ def test_a_worker_keeps_the_packs_of_a_large_repository_only_until_it_serves_ano
     assert cache.open_packs == 8
 
 
-def test_pack_set_releases_a_deleted_pack_of_a_later_pack_list(tmp_path: Path) -> None:
+def test_older_pack_set_reports_that_it_still_holds_a_deleted_pack_and_a_new_set_does_not(
+    tmp_path: Path,
+) -> None:
     store = PackStore(tmp_path)
     for number in range(2):
         pack = PackWriter()

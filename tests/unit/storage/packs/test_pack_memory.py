@@ -125,7 +125,9 @@ def test_generations_are_right_when_packs_are_read_children_first(octopuses):
 
 
 @pytest.mark.parametrize("graph_objects_min", [1, 2000], ids=["large packs", "small packs"])
-def test_only_workers_parse_a_long_history(tmp_path, monkeypatch, graph_objects_min):
+def test_parsing_a_long_history_outside_a_worker_raises_too_much_work(
+    tmp_path, monkeypatch, graph_objects_min
+):
     store = history(tmp_path, 3, 100)
     monkeypatch.setattr(commit_graph, "GRAPH_OBJECTS_MIN", graph_objects_min)
     monkeypatch.setattr(commit_graph, "_PARSED_BYTES_MAX", 100_000)

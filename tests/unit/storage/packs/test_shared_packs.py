@@ -137,7 +137,7 @@ def test_fork_with_missing_parents_does_not_alter_its_sources_generation_numbers
     assert [one.generation - one.date for one in commits] == [0, 1, 2, 3, 4]
 
 
-def test_all_forks_forget_a_damaged_pack_once_it_is_healed(source):
+def test_all_forks_read_correct_objects_again_once_their_shared_pack_is_repaired(source):
     stores = [source, fork_of(source, "before")]
     set_first_type(source, TREE)
     running = [store.packs for store in stores]

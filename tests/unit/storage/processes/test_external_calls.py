@@ -44,13 +44,13 @@ async def test_callers_share_one_hung_call_which_is_reported_until_it_returns():
     assert "/mount/key" not in stalled()
 
 
-def test_a_lookup_that_timed_out_is_still_reported():
+def test_dns_is_still_reported_as_stalled_after_a_lookup_timed_out():
     with pytest.raises(TimeoutError), waiting_for(DNS):
         raise TimeoutError
     assert DNS in stalled()
 
 
-def test_a_pool_has_a_limit_and_ends_its_threads():
+def test_thread_pool_stays_within_its_size_and_its_threads_exit_after_shutdown():
     pool, answers = DaemonThreads(2, "limited"), threading.Event()
     calls = [pool.submit(answers.wait, PATIENCE_S) for _ in range(5)]
     threads = [one for one in threading.enumerate() if one.name == "limited"]

@@ -54,7 +54,7 @@ def test_every_line_arrives_in_order_or_is_counted_as_dropped(tmp_path, form):
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])
-def test_a_reader_that_returns_after_the_exit_gets_the_last_messages(tmp_path, kind):
+def test_log_reader_that_reads_only_after_the_node_exited_gets_the_last_messages(tmp_path, kind):
     ends = os.pipe() if kind == "pipe" else [one.detach() for one in socket.socketpair()]
     with start(tmp_path, ends[1], exit_wait_s=1) as process, open(ends[0]) as reader:
         os.close(ends[1])

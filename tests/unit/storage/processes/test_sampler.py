@@ -30,7 +30,7 @@ while not select.select([0], [], [], 0)[0]:
 """
 
 
-def test_short_cpu_bursts_are_sampled_and_idle_time_weighs_little(tmp_path_factory):
+def test_profiler_attributes_cpu_time_to_short_bursts_and_little_to_sleeping_code(tmp_path_factory):
     folder = tmp_path_factory.mktemp("s")
     os.mkfifo(folder / FIFO_NAME)
     with contextlib.ExitStack() as stack:

@@ -20,6 +20,8 @@ def test_periodic_tasks_started_apart_align_their_wakeups(error_s):
 
 
 @pytest.mark.parametrize("interval_s", [0.0, 0.001, 0.2, 0.3, 1.5, 3600.0, math.inf])
-def test_pause_is_between_seven_eighths_of_the_interval_and_the_interval(interval_s):
+def test_periodic_task_sleeps_between_seven_eighths_of_its_interval_and_the_full_interval(
+    interval_s,
+):
     for now_ms in range(2000):
         assert interval_s * 7 / 8 <= tick_pause_s(now_ms / 1000, interval_s) <= interval_s + 0.0021

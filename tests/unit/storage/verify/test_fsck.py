@@ -252,7 +252,7 @@ def test_fsck_skips_only_tree_entries_that_equal_those_of_an_already_checked_tre
     assert seen == [OTHER]
 
 
-def test_a_trusted_tree_cannot_smuggle_an_entry_inside_a_name() -> None:
+def test_fsck_checks_a_new_entry_even_if_its_bytes_occur_in_a_file_name_of_a_trusted_tree() -> None:
     # "100664" is not canonical; a search for entries would find "40000 x" within the name.
     seen: list[tuple[bytes, int]] = []
     fsck = Fsck(FsckPolicy(), ObjectFormat.SHA1, lambda oid, kind: seen.append((oid, kind)))

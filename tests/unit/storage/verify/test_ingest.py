@@ -242,7 +242,7 @@ def small_history(store: PackStore) -> tuple[bytes, bytes, bytes]:
     return object_id(COMMIT, first), object_id(TREE, root), object_id(TAG, note)
 
 
-def test_tips_must_exist_and_branches_be_commits(tmp_path: Path) -> None:
+def test_ref_to_a_missing_object_or_branch_to_a_non_commit_is_refused(tmp_path: Path) -> None:
     store = PackStore(tmp_path)
     commit_oid, tree_oid, tag_oid = small_history(store)
     check_tips(store.packs, [(b"refs/heads/main", commit_oid)])

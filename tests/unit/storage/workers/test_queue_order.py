@@ -167,7 +167,7 @@ def test_busy_users_do_not_overtake_a_quiet_user_in_lifo_mode():
     assert max(job.took_s for job in quiet) < 4
 
 
-def test_queue_stays_fifo_unless_a_long_wait_wasted_work():
+def test_queue_turns_lifo_only_after_work_was_wasted_on_a_client_that_waited_too_long():
     overtakes = []
     queue = semaphore(hooks=QueueHooks(on_overtake=lambda: overtakes.append(1)))
     hasty = [

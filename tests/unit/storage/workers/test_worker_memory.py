@@ -46,7 +46,9 @@ def test_default_worker_count_and_memory_follow_cores_and_ram(
     ("cores", "gib", "fronts"),
     [(3, 64, 0), (4, 2, 2), (64, 1, 0), (64, 3, 3), (16, 64, 8), (128, 512, 16)],
 )
-def test_auto_front_count_follows_cores_and_ram(monkeypatch, cores, gib, fronts):
+def test_automatic_number_of_front_end_processes_follows_cores_and_ram(
+    monkeypatch, cores, gib, fronts
+):
     monkeypatch.setattr(memory, "usable_cores", lambda: cores)
     monkeypatch.setattr(memory, "usable_memory_bytes", lambda: gib * GIB)
     sections = WorkersSection(), WorkersSection(fronts=5), WorkersSection(fronts="auto")
@@ -56,7 +58,7 @@ def test_auto_front_count_follows_cores_and_ram(monkeypatch, cores, gib, fronts)
     assert [one.front_count for one in sections] == [0, 5, 0]
 
 
-def test_fronts_lower_the_default_worker_memory_limit_but_not_an_explicit_one(
+def test_front_end_processes_lower_the_default_worker_memory_limit_but_not_an_explicit_one(
     monkeypatch, tmp_path
 ):
     monkeypatch.setattr(memory, "usable_memory_bytes", lambda: 4 * GIB)
@@ -129,7 +131,7 @@ async def test_delta_over_the_memory_limit_is_reported_as_needing_more_memory(tm
         await pool.close()
 
 
-def test_a_worker_without_proc_warns_once(caplog):
+def test_worker_that_cannot_read_its_memory_use_from_procfs_warns_once(caplog):
     with mock.patch.object(memory, "open", side_effect=FileNotFoundError("no /proc")):
         assert memory.data_bytes() == memory.data_bytes() == 0
     assert caplog.messages == [
@@ -150,7 +152,7 @@ with slots.watching("large"):
 """
 
 
-def test_finished_cpu_budget_does_not_stop_memory_monitoring(tmp_path):
+def test_job_memory_is_still_monitored_after_an_earlier_cpu_time_limit_has_ended(tmp_path):
     subprocess.run([sys.executable, "-c", AFTER_A_PAGE, tmp_path], check=True)
 
 

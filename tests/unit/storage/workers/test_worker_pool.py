@@ -305,7 +305,9 @@ async def test_jobs_go_to_the_worker_that_last_served_their_repository(
     assert affinities == sorted([store.repository_id, other.repository_id])
 
 
-async def test_progress_is_passed_on(store: PackStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_progress_message_of_a_worker_reaches_the_callers_progress_callback(
+    store: PackStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     told: list[str] = []
     async with running() as pool:
         (only,) = pool._idle

@@ -192,7 +192,7 @@ async def test_hung_fork_server_delays_the_replacement_of_a_worker_only_briefly(
         await until(lambda: len(descriptors(template.pid)) == 6 and not workers_of(template))
 
 
-def test_a_worker_dies_with_its_client_even_if_it_reads_no_pipe(template):
+def test_even_a_suspended_worker_dies_when_the_process_that_requested_it_is_killed(template):
     with subprocess.Popen([sys.executable, "-c", CLIENT], stdout=subprocess.PIPE) as client:
         pid = int(client.stdout.readline())
         assert workers_of(template) == {pid}

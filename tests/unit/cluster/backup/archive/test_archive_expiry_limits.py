@@ -43,7 +43,9 @@ def copy_name(site, piece):
     ("spoil", "cause"),
     [(record_rival, "two clusters"), (lambda archive: archive.create(TIER_ID), "cluster's tier")],
 )
-def test_nothing_expires_in_a_store_that_others_use(site, spoil, cause):
+def test_expiry_is_refused_if_the_store_is_shared_with_another_cluster_or_a_storage_tier(
+    site, spoil, cause
+):
     site.push("app", b"small")
     spoil(site.archive)
     with pytest.raises(ArchiveUnusable, match=cause):
@@ -67,7 +69,7 @@ def test_only_objects_that_no_retained_restore_point_needs_are_marked_and_delete
 
 
 @pytest.mark.usefixtures("expiring")
-def test_a_second_run_on_the_same_day_reports_the_marked_objects_as_waiting(site):
+def test_second_expiry_on_the_same_day_deletes_nothing_and_lists_marked_objects_as_waiting(site):
     marked = plan(site).to_mark
     run(site)
 
@@ -75,7 +77,7 @@ def test_a_second_run_on_the_same_day_reports_the_marked_objects_as_waiting(site
     assert (sorted(again.waiting), again.to_mark, again.to_delete) == (sorted(marked), [], [])
 
 
-def test_restore_point_stays_intact_for_a_day_after_retention_is_raised_and_lowered(site, expiring):
+def test_raising_and_lowering_retention_restarts_the_grace_period_before_deletion(site, expiring):
     run(site)
     run(site, keep_days=1000)
     run(site, in_days=2)  # the marks of its pack and segment are old enough
@@ -146,7 +148,7 @@ def test_expiry_deletes_only_old_receipts_verification_results_and_temporary_upl
     assert sorted(plan(site).records_to_delete) == sorted([*old, f"marks/{old[0]}"])
 
 
-def test_expiry_keeps_a_marked_purge_record_and_a_foreign_file(site):
+def test_expiry_deletes_neither_a_purge_record_marked_as_damaged_nor_an_unrelated_file(site):
     site.push("app", b"small")
     site.archive.note_purge(id_of("leak"))
     site.archive.mark(record := f"purges/{id_of('leak')}", "damaged")

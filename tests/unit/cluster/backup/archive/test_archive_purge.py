@@ -199,7 +199,9 @@ def test_damaged_older_timeline_is_reported_and_does_not_stop_the_purge(site):
     ("spoil", "cause"),
     [(record_rival, "two clusters"), (lambda archive: archive.create(TIER_ID), "cluster's tier")],
 )
-def test_nothing_is_purged_in_a_store_that_others_use(site, spoil, cause):
+def test_purge_is_refused_if_the_store_is_shared_with_another_cluster_or_a_storage_tier(
+    site, spoil, cause
+):
     site.push("leak", b"secret")
     site.delete("leak")
     spoil(site.archive)
@@ -229,7 +231,7 @@ def test_a_deleted_repository_is_purged_although_its_path_is_not_released_yet(si
     assert not site.holds(b"secret")
 
 
-def test_a_purge_can_be_repeated_by_id_after_the_repository_has_left_all_states():
+def test_id_of_an_already_purged_repository_is_still_accepted_as_a_purge_argument():
     assert KnownRepositories({}, set(), {"1"}).deleted("1") == "1"
 
 

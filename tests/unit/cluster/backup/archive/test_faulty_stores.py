@@ -74,7 +74,7 @@ def test_access_denied_during_verify_is_an_error_and_not_damage(store, site, kin
         site.verify(record=True)
 
 
-def test_a_refusal_does_not_show_the_session_token(store, monkeypatch):
+def test_s3_signature_error_message_omits_the_aws_session_token(store, monkeypatch):
     monkeypatch.setenv("AWS_SESSION_TOKEN", "secret-session")
     store.refusal = lambda *_: (403, "SignatureDoesNotMatch")
     with pytest.raises(ArchiveUnavailable, match="SignatureDoesNotMatch") as caught:

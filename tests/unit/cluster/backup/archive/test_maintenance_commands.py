@@ -52,7 +52,9 @@ def test_verify_reports_damage_and_records_its_results(site, backup):
 @pytest.mark.parametrize(
     "command", [("expire", "--keep", "1d"), ("purge", "gone", "--archive-only")]
 )
-def test_nothing_changes_without_confirmation_or_in_a_dry_run(site, backup, command):
+def test_expire_and_purge_change_nothing_without_confirmation_or_in_a_dry_run(
+    site, backup, command
+):
     site.work()
     before = site.files()
     assert "would" in backup(*command, "--dry-run", "--yes")

@@ -52,7 +52,7 @@ def backup(store, tmp_path):
     return run
 
 
-def test_a_bucket_with_object_lock_takes_writes(store, archive):
+def test_bucket_with_object_lock_accepts_writes_unless_checksums_are_turned_off(store, archive):
     store.has_object_lock = True
     assert archive.create("timelines/1")
     with pytest.raises(ArchiveRefused, match="set checksum_algorithm"):
@@ -82,7 +82,7 @@ def test_documented_bucket_policies_allow_each_role_only_what_it_needs(
     expire(archive, plan_expiry(archive, site.folder, now_ms=now_ms() + 2 * DAY_MS, keep_ms=1))
 
 
-def test_large_objects_pass_a_slow_link(store):
+def test_parallel_transfers_of_large_objects_over_a_slow_link_do_not_time_out(store):
     """One object takes half of the timeout, and all together take twice the timeout."""
     bucket, data, names = Bucket(store.url, timeout_s=1), os.urandom(300_000), list("abcd")
     store.bytes_per_s = 2 * len(data)
@@ -114,7 +114,7 @@ def test_virtual_hosted_endpoint_without_the_bucket_name_is_refused(store, monke
         Bucket(store.url)
 
 
-def test_access_denied_on_overwrite_means_the_key_exists_but_on_every_write_is_an_error(
+def test_create_treats_access_denied_as_already_exists_unless_the_store_denies_all_writes(
     store, archive, monkeypatch
 ):
     store.denies_taken_names = True

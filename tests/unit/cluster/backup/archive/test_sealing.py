@@ -47,7 +47,7 @@ def test_wrong_key_is_not_reported_as_damage(written, given, told):
         Sealer(given).open("name", Sealer(written).seal("name", b"body", compress=True))
 
 
-def test_the_advice_for_a_missing_key_keeps_the_other_keys():
+def test_unknown_key_error_advises_adding_the_key_to_the_file_and_keeping_the_others():
     with pytest.raises(ArchiveUnusable, match=r"add it as a line.*keep the other lines"):
         Sealer([OTHER]).open("name", Sealer([KEY]).seal("name", b"body", compress=True))
 

@@ -19,7 +19,9 @@ from quorepo.internal.v1.archive_pb2 import Timeline
 @pytest.mark.parametrize(
     ("line", "code"), [("purge gone --yes", 1), ("expire --keep 1d --yes", 1), ("verify", 0)]
 )
-def test_root_leaves_no_file_in_another_users_archive(site, root, tmp_path, line, code):
+def test_backup_commands_run_as_root_write_nothing_to_another_users_archive_and_advise_sudo(
+    site, root, tmp_path, line, code
+):
     site.work()
     os.chown(root / "timelines", 54321, 54321)
     before = sorted(root.rglob("*"))
@@ -34,7 +36,7 @@ def test_writes_succeed_on_a_file_server_that_maps_all_users_to_one(site, archiv
     assert archive.create("name")
 
 
-def test_foreign_folders_of_the_volume_are_not_read(site, archive, root):
+def test_archive_scan_ignores_unrelated_folders_such_as_lost_and_found(site, archive, root):
     site.push("app", b"one")
     size_bytes = sum(path.stat().st_size for path in site.files())
     (foreign := root / "lost+found").mkdir()

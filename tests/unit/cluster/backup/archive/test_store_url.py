@@ -23,7 +23,7 @@ def test_all_spellings_of_a_folder_parse_to_the_same_url(text):
         ("endpoint=http://s3.example.com&allow_http=true", True),
     ],
 )
-def test_plain_http_needs_loopback_or_consent(options, allowed):
+def test_plain_http_endpoint_is_allowed_only_on_loopback_or_with_allow_http(options, allowed):
     url = StoreUrl.parse(f"s3://bucket/git/?{options}")
     assert (url.location, url.allows_http) == ("s3://bucket/git", allowed)
 

@@ -161,7 +161,9 @@ def test_retried_create_recognizes_its_own_object_if_the_store_denies_overwrites
 
 @pytest.mark.parametrize("number", [0, 1])
 @pytest.mark.parametrize("fault", ["reset", "late reset"])
-def test_a_retry_does_not_mislead_the_check_for_conditional_writes(store, root, fault, number):
+def test_conditional_write_support_is_detected_correctly_when_a_request_is_retried(
+    store, root, fault, number
+):
     fail_once(store, fault, number)
     Bucket(store.url).check_conditional_writes()
 
@@ -250,7 +252,9 @@ def test_an_azure_key_may_end_with_a_newline(azure, monkeypatch):
     assert not azure.statuses
 
 
-def test_malformed_azure_key_or_missing_account_is_a_refusal_not_an_outage(azure, monkeypatch):
+def test_malformed_azure_key_or_missing_account_is_a_permanent_error_not_an_outage(
+    azure, monkeypatch
+):
     with pytest.raises(ArchiveRefused, match="account_name"):
         Bucket(azure.url.replace("account_name=example&", ""))
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", "not base64")
@@ -258,7 +262,9 @@ def test_malformed_azure_key_or_missing_account_is_a_refusal_not_an_outage(azure
         Bucket(azure.url)
 
 
-def test_refused_workload_identity_is_a_refusal_not_an_outage(azure, tmp_path, monkeypatch):
+def test_unreadable_or_rejected_azure_workload_token_is_a_permanent_error_not_an_outage(
+    azure, tmp_path, monkeypatch
+):
     monkeypatch.delenv("AZURE_STORAGE_ACCOUNT_KEY")
     monkeypatch.setenv("AZURE_CREDENTIAL_TYPE", "workload_identity")  # and never the machine's
     monkeypatch.setenv("AZURE_AUTHORITY_HOST", azure.address)
@@ -273,7 +279,7 @@ def test_refused_workload_identity_is_a_refusal_not_an_outage(azure, tmp_path, m
         Bucket(azure.url).get("name")
 
 
-def test_malformed_google_key_is_a_refusal_not_an_outage(tmp_path, monkeypatch):
+def test_malformed_google_key_is_a_permanent_error_not_an_outage(tmp_path, monkeypatch):
     """Opening a bucket sends no request."""
     key = {"type": "service_account", "private_key": "x", "private_key_id": "1", "client_email": ""}
     (tmp_path / "key.json").write_text(json.dumps(key))
@@ -291,5 +297,7 @@ def test_malformed_google_key_is_a_refusal_not_an_outage(tmp_path, monkeypatch):
         ("Error performing token request: … status code: 503 Service Unavailable", False),
     ],
 )
-def test_key_service_denial_is_a_refusal_not_an_outage(words, is_refusal):
+def test_disabled_kms_key_or_invalid_grant_is_a_permanent_error_but_throttling_is_not(
+    words, is_refusal
+):
     assert isinstance(store_error("cannot read", OSError(words)), ArchiveRefused) == is_refusal

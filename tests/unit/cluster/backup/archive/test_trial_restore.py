@@ -185,7 +185,7 @@ def test_gap_closed_by_a_base_backup_is_listed_and_passes_verification(site, mon
     assert [last for _, last in view.spans[:-1]] == [before.time_ms + 1]  # by its receipt
 
 
-def test_purged_repository_that_is_still_in_use_fails_verification(site, root):
+def test_verification_fails_if_a_repository_recorded_as_purged_an_hour_ago_still_exists(site, root):
     site.push("app", b"content")
     site.archive.note_purge(id_of("app"))
     note, now_s = root / "purges" / id_of("app"), site.groups[1].log.now_ms / 1000

@@ -51,7 +51,7 @@ def test_restore_warns_about_future_dated_entries_until_time_is_rewound(site, be
         assert "dates them in the future" in rebuilt.time_warning
 
 
-def test_future_dated_base_backup_expires_in_log_order(site, before):
+def test_future_dated_base_backup_expires_once_a_later_base_backup_supersedes_it(site, before):
     rewind(site, before)
     site.base()
     site.pass_days(0)

@@ -129,7 +129,9 @@ def test_base_backup_requested_before_an_unmount_does_not_write_to_the_empty_fol
     assert not list(root.iterdir())
 
 
-def test_a_mount_that_vanishes_within_a_write_leaves_no_object(node, root, monkeypatch):
+def test_unmount_during_a_write_fails_it_and_leaves_no_file_in_the_mount_point(
+    node, root, monkeypatch
+):
     back_up(node.lead())
     put = bucket_module.obstore.put
 

@@ -139,7 +139,7 @@ def stories():
 
 
 @pytest.mark.parametrize("story", list(stories()))
-def test_a_gap_is_reported_from_the_moment_of_the_loss(leader, story):
+def test_backup_gap_is_reported_as_soon_as_unarchived_log_entries_are_compacted(leader, story):
     leader.play("upload base push upload")
     is_lost = False
     for event in story.split():
@@ -223,7 +223,9 @@ def test_outage_leaves_no_gap_if_the_journal_still_has_the_entries(leader):
         assert not leader.gaps(), event
 
 
-def test_outdated_saved_progress_warns_of_a_gap_only_if_the_archiver_hangs(leader, monkeypatch):
+def test_stale_saved_progress_causes_a_gap_warning_only_if_the_archiver_stays_silent(
+    leader, monkeypatch
+):
     leader.play("upload compaction")
     leader._start()
     leader.base()  # it does nothing before the first upload

@@ -308,7 +308,9 @@ def test_a_lost_pack_fails_backup_now_until_it_is_back(node, log):
     node.check_restores()
 
 
-def test_a_node_that_is_cut_off_writes_no_receipt(node, log, monkeypatch):
+def test_leader_cut_off_from_the_majority_writes_no_progress_receipt_to_the_archive(
+    node, log, monkeypatch
+):
     """The receipt would vouch for writes that a new leader has acknowledged meanwhile."""
     upload = LogUpload(log, node, on_progress=lambda: None, on_gap=pytest.fail)
     upload.write_receipt()
@@ -429,7 +431,9 @@ def test_follower_detects_that_it_does_not_share_the_leaders_backup_folder(node,
 
 
 @pytest.mark.parametrize("new_leader", [False, True])
-def test_archive_only_purge_is_not_reported_as_a_gap(node, archive, tmp_path, new_leader):
+def test_purging_a_repository_from_the_archive_alone_causes_no_backup_gap_report(
+    node, archive, tmp_path, new_leader
+):
     led = back_up(node.lead())
     assert purge(archive, REPOSITORY, tmp_path).copies
     assert not back_up(node.lead() if new_leader else led).progress().gap

@@ -57,7 +57,7 @@ def test_half_done_deletion_is_completed_or_undone_even_if_its_path_was_reused(l
     assert node.rows("SELECT * FROM grants") == [("@team", id_of("released"), "none")]
 
 
-def test_half_done_deletion_is_undone_at_its_old_path_without_access_history(lost, node):
+def test_half_done_deletion_is_undone_even_if_no_access_change_was_ever_recorded(lost, node):
     lost.create("app")
     lost.release("app")
     lost.save()
@@ -98,7 +98,7 @@ def test_half_done_import_is_restored_completely_or_not_at_all(lost, node, step,
         assert node.rows("SELECT tombstone, new_path FROM path_changes") == [(3, "big")]
 
 
-def test_restored_rename_does_not_wait_for_a_lost_log_entry(lost, node):
+def test_restore_lowers_the_log_index_that_a_rename_waits_for_if_that_entry_was_lost(lost, node):
     lost.directory.apply(log_pb2.RaiseLevel(level=7))
     lost.create("a")
     rename = log_pb2.RenamePath(path="a", new_path="b", repository_id=id_of("a"), after_index=999)

@@ -14,7 +14,7 @@ OTHER_ENDED = (f"{FOLDER_MOVE} remove", "other/", "new/", "")
 REVOKED = ("revoke", "bob", "old/sub/", "")
 
 
-def test_folder_move_maps_paths_at_once_but_the_final_scope_only_once_the_folder_is_empty():
+def test_moving_folder_maps_to_both_paths_and_the_new_one_is_final_once_the_old_is_empty():
     begun, emptied = LaterMoves([BEGUN]), LaterMoves([BEGUN, EMPTIED])
 
     assert begun.scopes("old/app") == emptied.scopes("old/app") == ["old/app", "new/app"]
@@ -35,7 +35,7 @@ def test_folder_move_maps_paths_at_once_but_the_final_scope_only_once_the_folder
         ([ENDED, ("revoke below", "bob", "old/", "")], False),
     ],
 )
-def test_a_moved_grant_counts_in_its_old_folder_unless_it_was_revoked_after_the_move(
+def test_grant_moved_with_its_folder_is_restored_at_the_old_path_unless_revoked_there_later(
     later, is_kept
 ):
     roles = {"new/sub/": "write", "other/": "read"}
@@ -51,7 +51,7 @@ def test_role_lowered_after_a_move_overrides_the_grant_left_in_the_old_folder():
     assert roles["old/"] == "none"
 
 
-def test_differing_oidc_bindings_count_as_equal_only_if_a_folder_move_explains_it():
+def test_oidc_binding_that_only_gained_the_paths_of_a_moved_folder_counts_as_unchanged():
     def binding(*paths):
         return Binding(repositories=paths).SerializeToString()
 
@@ -61,7 +61,7 @@ def test_differing_oidc_bindings_count_as_equal_only_if_a_folder_move_explains_i
     assert not moves.is_same_binding(binding(), b""), "it was removed"
 
 
-def test_webhooks_folder_changes_are_undone_only_if_a_folder_was_moved():
+def test_undoing_a_folder_move_resets_a_webhooks_folders_but_keeps_its_new_secret():
     then = StoredWebhook(secret="old").SerializeToString()
     later = StoredWebhook(secret="new", spans=[{"scope": "old/"}]).SerializeToString()
 

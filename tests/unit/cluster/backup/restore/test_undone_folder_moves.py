@@ -69,7 +69,9 @@ def policies(node):
 
 
 @pytest.mark.parametrize("folders", ["ab", "abc", "aba"])
-def test_the_old_folder_keeps_its_settings(lost, node, moment, folders):
+def test_restore_to_before_a_folder_move_keeps_grants_and_policies_at_the_old_folder(
+    lost, node, moment, folders
+):
     for old, new in itertools.pairwise(folders):
         move(lost, f"{old}/", f"{new}/")
     lost.save()

@@ -102,7 +102,9 @@ def test_restore_reports_the_failing_entry_and_works_up_to_the_entry_before(
         assert rebuilt.position.applied_index == 3
 
 
-def test_a_recovery_drops_the_entry_lists_what_follows_and_keeps_the_journal(cluster, history):
+def test_recovery_drops_and_lists_the_failing_entry_and_later_ones_and_saves_the_journal(
+    cluster, history
+):
     cluster.archive(History().push("a"))
     # Each node has restarted in a loop, and n3 has a push that the others lack.
     cluster.write("n2", history.copy().elect(3, groups=[0]), applied=BEHIND)

@@ -97,7 +97,9 @@ async def test_first_write_waits_for_the_takeover_check(start, archive):
 
 
 @pytest.mark.parametrize("lease_s", [0, 30])
-async def test_a_hanging_archive_stops_writes_only_with_a_lease(start, clock, lease_s):
+async def test_hanging_archive_check_refuses_writes_only_if_a_write_lease_is_configured(
+    start, clock, lease_s
+):
     async def no_peers():
         return []
 

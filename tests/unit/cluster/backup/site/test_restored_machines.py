@@ -71,7 +71,9 @@ def test_recovery_from_an_older_copy_is_refused_while_the_cluster_still_works(
     assert cluster.is_unchanged("n1")
 
 
-def test_never_started_snapshots_recover_from_the_longest_log_plus_the_archive(cluster, snapshot):
+def test_recovery_from_disk_snapshots_requires_the_longest_log_and_adds_archived_pushes(
+    cluster, snapshot
+):
     cluster.write("n1", snapshot)
     cluster.write("n3", snapshot.push("b"))
     cluster.archive(snapshot.push("c"))
@@ -208,7 +210,7 @@ def complete_until(*disks, fresh_ms):
     return [one["not_known_after_ms"] for one in report["result"]]
 
 
-def test_disks_count_as_complete_up_to_the_last_quorum_contact_unless_diverged_or_outdated(
+def test_recovery_assumes_no_loss_before_the_last_quorum_contact_unless_disks_diverged(
     cluster, snapshot
 ):
     snapshot.change_access(note_use={})
@@ -225,7 +227,9 @@ def test_disks_count_as_complete_up_to_the_last_quorum_contact_unless_diverged_o
     assert complete_until(shorter, fresh_ms=fresh_ms) == ends_ms
 
 
-def test_takeover_uses_an_archive_that_does_not_overlap_its_log(cluster, snapshot):
+def test_takeover_preview_includes_archived_logs_that_end_before_the_disks_log_begins(
+    cluster, snapshot
+):
     cluster.archive(snapshot)
     cluster.write("n1", snapshot.push("bcd"), first=4)
 

@@ -97,7 +97,7 @@ def change_something(site, pick, *, is_exact):
 
 @pytest.mark.parametrize("is_exact", [True, False])
 @pytest.mark.parametrize("long_search_steps", [0, 10**6], ids=["checkpoints", "none"])
-def test_computed_start_of_a_users_read_access_is_never_before_its_last_interruption(
+def test_time_since_when_a_user_can_read_is_never_earlier_than_the_true_time(
     monkeypatch, is_exact, long_search_steps
 ):
     monkeypatch.setattr(access_times, "_LONG_SEARCH_STEPS", long_search_steps)
@@ -127,7 +127,7 @@ HISTORIES = {
 
 
 @pytest.mark.parametrize("history", HISTORIES)
-def test_later_grants_and_renames_change_neither_when_access_began_nor_its_lookup_cost(history):
+def test_time_when_read_access_began_is_found_at_constant_cost_despite_later_changes(history):
     def steps_after(count):
         with Site() as site:
             site.grant("@dev", "c/", "read")

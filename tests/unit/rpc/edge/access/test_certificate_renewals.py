@@ -189,7 +189,7 @@ def test_renewal_with_another_name_or_ca_is_served_with_a_warning_for_a_day(tmp_
 
 
 @pytest.mark.parametrize("chain", [[RENEWED], [LOWER.server(), LOWER]])
-def test_a_chain_that_does_not_reach_ca_file_is_reported_after_a_start(tmp_path, chain):
+def test_health_warns_of_a_certificate_chain_that_does_not_lead_to_a_ca_in_ca_file(tmp_path, chain):
     listener = Listener(tmp_path, [ROOT], chain)
     listener.wait(days=2)
     assert "ca_file" in listener.health()
@@ -229,7 +229,7 @@ def test_renewal_warning_persists_until_a_correct_certificate_arrives(tmp_path):
     assert not listener.warnings()
 
 
-def test_a_change_to_a_known_ca_is_only_logged(tmp_path, caplog):
+def test_renewal_by_another_trusted_ca_is_logged_without_a_health_warning(tmp_path, caplog):
     listener = Listener(tmp_path, [ROOT, OTHER_ROOT])
     listener.renew(*CHANGED["CA"])
     assert "from another CA" in caplog.text

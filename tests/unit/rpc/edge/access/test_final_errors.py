@@ -42,7 +42,7 @@ async def test_unavailable_becomes_outcome_unknown_only_if_the_same_caller_has_a
         (OPERATOR, DamagedState("a wrong checksum"), DamagedState),
     ],
 )
-async def test_not_found_error_can_be_replaced_if_the_lookup_of_an_earlier_attempt_fails(
+async def test_failed_lookup_of_an_earlier_attempt_is_reported_to_a_tenant_instead_of_not_found(
     identity, failure, expected
 ):
     error = await final_error(RepositoryNotFound("app"), identity, stored=failure)

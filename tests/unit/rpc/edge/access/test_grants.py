@@ -19,7 +19,7 @@ def may(new_node):
     return new_node.edge.access.guard.may
 
 
-async def test_stale_node_ignores_grants_for_anonymous_and_users_file_callers(node, may):
+async def test_stale_node_ignores_public_grants_for_anonymous_and_users_file_callers(node, may):
     app, user = node.create(APP), node.user()
     monitor = Identity("monitor", "read", account="monitor")
     node.grant(ANYONE, "write", app)

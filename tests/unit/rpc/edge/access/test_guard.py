@@ -83,7 +83,9 @@ async def test_token_is_restricted_to_its_own_actions_and_paths(node, app):
     assert await verdict(node, token("read", "other/"), "read", APP) is RepositoryNotFound
 
 
-async def test_a_cluster_without_access_settings_answers_without_a_majority(new_node):
+async def test_cluster_without_access_settings_authorizes_most_requests_without_a_read_index(
+    new_node,
+):
     new_node.create(APP)
 
     assert await verdict(new_node, FILE_READER, "write", APP) is PermissionDenied
@@ -299,7 +301,7 @@ async def test_only_a_global_admin_opens_historical_views_of_a_public_repository
     assert not guard.is_past_open(app)
 
 
-async def test_close_past_rule_allows_closing_but_not_opening_historical_views(node, app):
+async def test_rule_that_forbids_historical_views_lets_an_admin_close_but_not_open_them(node, app):
     node.rule("team/", "*", close_past=True)
 
     set_past(node, FILE_ADMIN, app, is_open=False)
@@ -355,7 +357,9 @@ async def test_only_readers_learn_the_new_path_of_a_renamed_repository(node, app
     assert await verdict(node, ANONYMOUS, "read", APP) is Unauthenticated
 
 
-async def test_reused_old_path_of_a_public_repository_asks_for_credentials(node, app):
+async def test_anonymous_read_of_a_private_repository_at_a_public_ones_old_path_needs_a_login(
+    node, app
+):
     node.grant(ANYONE, "read", app)
     node.rename(app, "moved/app")
     assert (await refusal(node, ANONYMOUS, "read", APP)).metadata["renamed_to"] == "moved/app"

@@ -304,7 +304,9 @@ def test_retargeted_certificate_symlink_is_followed(tmp_path):
     assert certificate.report().expires_s > now().timestamp() + 59 * 86400
 
 
-def test_login_gets_the_clusters_ca_only_if_a_listener_uses_it(tmp_path: Path) -> None:
+def test_cluster_ca_is_published_for_login_only_if_it_issued_a_listeners_certificate(
+    tmp_path: Path,
+) -> None:
     listener = Listener(tmp_path, certificate_file="web.pem", key_file="web.key")
     listener.write_pair(["localhost"])
     listener.write("ca.pem", authority().certificate_pem + authority().key_pem)

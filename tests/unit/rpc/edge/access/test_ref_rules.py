@@ -62,7 +62,7 @@ def rules_of(node, app):
         ({"require_signatures": False}, False),
     ],
 )
-def test_signature_rule_is_satisfied_only_by_an_equally_strict_rule(change, expected):
+def test_signature_rule_can_stand_in_for_another_only_if_it_is_at_least_as_strict(change, expected):
     strict = rule("main", require_signatures=True, set_from="team/", pushers=frozenset({"alice"}))
     assert dataclasses.replace(strict, **change).satisfies(strict) == expected
 
@@ -83,7 +83,7 @@ def test_rule_exposes_the_ref_prefixes_that_it_can_match():
     assert token_limit("agent/*").starts == [b""]
 
 
-def test_rule_on_a_cache_warns_only_of_restrictions_that_its_owner_is_not_exempt_from():
+def test_rule_lists_as_breaking_a_cache_only_the_restrictions_that_bind_the_caches_owner():
     exempt = rule("*", no_delete=True, pushers=frozenset({"alice"}), protected_files=("/ci/",))
     assert exempt.cache_failures == []
 
@@ -112,7 +112,7 @@ async def test_pusher_names_of_a_caller_depend_on_its_login_source(node, app, id
     assert pusher_names(node.edge.replica.directory, caller_name(identity)) == names
 
 
-async def test_user_allowed_to_push_or_edit_protected_files_by_one_rule_is_not_by_another(
+async def test_pusher_list_restricts_only_pushes_and_editor_list_only_protected_file_changes(
     node, app, rules_of
 ):
     alice, bob = node.user("write"), node.user("write")
@@ -169,7 +169,7 @@ async def test_token_can_set_no_force_or_no_delete_independently(rules_of, flag)
     assert own.matches(MAIN)
 
 
-async def test_tokens_ref_limit_is_attributed_to_minting_unless_it_is_from_an_issuers_claim(
+async def test_ref_limit_is_named_as_a_claim_for_an_external_token_and_as_a_limit_if_minted(
     rules_of,
 ):
     claimed = WRITING._replace(refs=(RefLimit("topic"),))
@@ -197,7 +197,9 @@ async def test_only_the_current_pull_mirror_writes_its_refs(node, app, rules_of)
     assert stopped.matches(b"refs/notes/ci")
 
 
-async def test_a_push_mirror_neither_reserves_refs_nor_may_write(node, app, rules_of):
+async def test_push_mirror_does_not_restrict_users_pushes_and_may_not_itself_write_refs(
+    node, app, rules_of
+):
     record = MirrorRecord("https://forge.invalid/", "", (), False, 0, b"", 1, "id")
     node.policy(MIRROR, app, "backup", encoded(record))
     assert not rules_of(ADMIN)

@@ -52,7 +52,7 @@ def test_write_implies_read_but_create_and_delete_do_not():
     assert AccessClaims(operations=("create", "delete")).limit().actions == {"create", "delete"}
 
 
-def test_ref_limited_token_verifies_with_the_current_and_the_0_14_key():
+def test_ref_limited_token_is_valid_if_signed_the_current_way_or_as_in_release_0_14():
     key = b"k" * 32
     claims = {"iss": "quorepo", "sub": "ada", "exp": 1, "maker": "ada", "maker_id": "0" * 16}
     limited = MintedClaims(reach=[{"refs": []}], **claims)

@@ -4,7 +4,7 @@ from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.audit.trail import AuditCounter
 
 
-def test_forwarded_entry_keeps_its_timestamp_unless_a_later_batch_was_written():
+def test_audit_entry_from_a_front_process_keeps_its_time_unless_newer_ones_were_flushed():
     now_ms = 0
     front, edge = (AuditCounter("read", None, 10, lambda: now_ms) for _ in range(2))
     reported = []

@@ -22,7 +22,7 @@ def rows():
         return [NodeCounts(file.fileno(), row) for row in range(3)]
 
 
-def test_admission_across_crashing_processes_matches_a_single_process(rows):
+def test_request_limit_shared_by_processes_admits_like_one_process_even_after_crashes(rows):
     processes = [NodeCalls(12, counts) for counts in rows]
     single = Shares(12)
     noise = random.Random(1)

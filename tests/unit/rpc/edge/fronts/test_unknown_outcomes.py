@@ -33,7 +33,9 @@ async def test_cancelling_a_request_has_an_unknown_outcome_if_a_front_process_do
 
 @pytest.mark.parametrize("header", ["Bearer token", f"{SCHEME}token"])
 @pytest.mark.parametrize("proof", [None, "a token's digest"])
-async def test_front_serves_a_fetch_locally_only_if_the_login_has_a_proof(header, proof):
+async def test_front_process_serves_a_fetch_itself_only_if_the_login_carries_a_credential_proof(
+    header, proof
+):
     log_in = mock.AsyncMock(return_value=mock.Mock(proof=proof))
     routing = HttpRouting(
         cookies=None, handover=None, relay=None, site=None, sources=mock.Mock(),

@@ -335,7 +335,7 @@ SITUATIONS = {
 
 
 @pytest.mark.parametrize("name", SITUATIONS)
-def test_each_situation_has_its_verdict(name):
+def test_health_reports_the_verdict_problems_and_next_steps_for_each_cluster_state(name):
     change, verdict, kinds, served, next_failure, words = SITUATIONS[name]
     status = picture()
     change(status)
@@ -396,7 +396,7 @@ def test_dead_outdated_nodes_do_not_suppress_the_recovery_advice():
     assert "install this release on n2, n3" in steps(status, "too_old")
 
 
-def test_outdated_node_names_only_the_outdated_peers_connected_to_it():
+def test_upgrade_advice_lists_an_outdated_node_and_only_its_connected_outdated_peers():
     all_of(too_old(0), too_old(1), too_old(2), replica(1, connected=False))(status := picture())
     assert "install this release on n1, n3, and on any other old node" in steps(status, "too_old")
 
@@ -485,7 +485,7 @@ def test_a_restored_node_is_told_how_to_add_nodes(voters, verdict):
     assert "set cluster.peers" in steps(status, "next_failure")
 
 
-def test_a_superseded_cluster_serves_nothing():
+def test_health_says_that_a_node_of_a_superseded_cluster_serves_nothing():
     condition(0, superseded_by=2)(status := picture(1))
     assert assess(status).served.startswith("nothing at n1 (its cluster was superseded")
 
@@ -527,14 +527,14 @@ def test_health_command_exits_3_for_an_unavailable_cluster(run: Run):
     assert gone.exit_code == 3
 
 
-def test_full_disks_are_not_said_to_have_stopped_clones():
+def test_health_says_pushes_have_stopped_and_clones_may_fail_when_all_disks_are_full():
     status = picture()
     for position in range(3):
         condition(position, disk_lacks="inodes", disk_full=True)(status)
     assert assess(status).next_failure == "pushes have already stopped, and clones may fail"
 
 
-def test_a_superseded_cluster_does_not_promise_pushes():
+def test_health_says_pushes_have_already_stopped_in_a_superseded_cluster():
     condition(0, superseded_by=2)(status := picture())
     assert assess(status).next_failure == "pushes have already stopped"
 
@@ -770,7 +770,7 @@ def test_read_failure_text_with_curly_braces_appears_verbatim_in_the_health_summ
     assert assess(status).served == f"pushes and clones at n1, n2; nothing at n3 ({cause})"
 
 
-def test_health_reports_clones_only_while_raft_log_timestamps_are_ahead_of_the_clock():
+def test_health_says_nodes_serve_only_clones_if_raft_log_time_is_ahead_of_the_clock():
     status = picture()
     condition(0, log_time_ahead_ms=48 * HOUR_MS)(status)
     assert assess(status).served == "clones only at n1, n2, n3 (log time is ahead)"
@@ -783,7 +783,7 @@ def test_next_failure_forecast_mentions_pushes_refused_by_the_tier_backlog():
     assert assess(status).next_failure.endswith("but pushes are already refused at n2")
 
 
-def test_learner_can_take_over_from_the_only_voter():
+def test_health_says_pushes_stop_until_a_learner_takes_over_if_the_only_voter_fails():
     status = picture(2)
     all_of(node(1, member="learner"), replica(1, votes=False))(status)
     assert assess(status).next_failure == "if n1 fails, pushes stop until a learner takes over"

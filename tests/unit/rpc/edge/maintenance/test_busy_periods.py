@@ -27,5 +27,7 @@ def packs(count, pack_bytes, apart_ms=0, **fields):
         (packs(9, SMALL), packs(1, LARGE, added_counter=INHERITED_COUNTER), False),
     ],
 )
-def test_delta_search_is_deferred_only_for_thin_or_large_bursts_of_packs(chosen, others, copies):
+def test_pack_merge_leaves_delta_search_to_the_repack_after_a_burst_of_thin_or_big_packs(
+    chosen, others, copies
+):
     assert leaves_search_to_repack(chosen, [*others, *chosen]) == copies

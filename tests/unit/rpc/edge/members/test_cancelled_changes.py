@@ -162,7 +162,9 @@ def test_demotion_is_done_only_when_the_node_is_a_learner_in_every_group(
 
 
 @pytest.mark.parametrize("words", [("promote", "n3"), ("remove", "n4")])
-def test_request_id_of_another_membership_change_does_not_report_success(api, run, words):
+def test_node_command_exits_1_if_its_request_id_belongs_to_another_membership_change(
+    api, run, words
+):
     n4(api, votes=True)
     done(api, change_id := begun(api, PROMOTE))
     said = run("node", *words, "--yes", "--request-id", str(uuid.UUID(bytes=change_id)))

@@ -42,7 +42,9 @@ def change(kind, **fields):
         (change("REMOVE"), None, "gone", True),
     ],
 )
-def test_running_change_names_its_step(row, replica, step, done):
+def test_running_membership_change_reports_its_current_step_for_each_group(
+    row, replica, step, done
+):
     (progress,) = change_message(row, status_with(replica)).groups
     assert (progress.step, progress.done) == (step, done)
 

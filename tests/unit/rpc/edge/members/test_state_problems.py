@@ -48,7 +48,9 @@ def problems(*states):
         (({}, {}, BEHIND), "next_failure", "do not stop another voter"),
     ],
 )
-def test_advice_for_a_state_problem_depends_on_the_other_nodes(states, kind, words):
+def test_advice_for_a_damaged_or_diverged_state_depends_on_the_other_nodes_states(
+    states, kind, words
+):
     assert words in problems(*states)[kind].next_step
 
 

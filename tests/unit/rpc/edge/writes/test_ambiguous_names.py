@@ -87,7 +87,7 @@ def test_protected_ref_cannot_be_created_if_its_name_is_ambiguous():
         ("tags/x", "*", {}),
     ],
 )
-def test_missing_ref_is_protected_only_if_a_rule_or_the_new_name_spells_it_out(
+def test_tag_shadowing_a_nonexistent_branch_is_refused_only_if_rule_or_tag_names_it_fully(
     name, pattern, expected
 ):
     assert refused([name], [kept(pattern)]) == expected

@@ -82,7 +82,7 @@ def test_ref_in_a_case_variant_of_a_protected_folder_is_detected():
     assert rival("Release/2", ["release/1"], rule("release/1")) is None
 
 
-def test_case_variant_of_its_folder_does_not_block_a_ref_limited_token():
+def test_ref_limited_token_conflicts_with_a_case_variant_of_its_ref_but_not_of_its_folder():
     limit = rule("agent/*", is_inverted=True)
     assert rival("agent/1", ["Agent", "AGENT/2"], limit) is None
     assert rival("agent/2", ["Agent", "AGENT/2"], limit) == "AGENT/2"

@@ -27,7 +27,7 @@ def outcome_of(*statuses, **more):
         ([NG], Unavailable("no leader"), "failed"),
     ],
 )
-def test_a_push_counts_as_failed_only_after_a_fault_of_the_cluster(statuses, error, label):
+def test_push_result_is_labelled_failed_only_if_the_cluster_was_at_fault(statuses, error, label):
     assert outcome_of(*statuses).result_label(error) == label
 
 
@@ -45,7 +45,7 @@ def test_unpack_error_fails_only_the_refs_that_have_no_status_yet():
     ("status", "before", "after"),
     [(NG, "ok", "no leader"), (OK, "ok", "ok"), (NG, "too large", "too large")],
 )
-def test_outage_is_reported_as_the_unpack_error_only_if_it_is_a_refs_first_failure(
+def test_outage_becomes_the_unpack_status_only_if_a_ref_failed_and_unpack_was_ok(
     status, before, after
 ):
     outcome = outcome_of(status, unpack=before)

@@ -206,7 +206,9 @@ async def test_only_a_folder_admin_deletes_or_moves_a_repository_with_protected_
 
 
 @pytest.mark.parametrize("name", ["rule 'main'", "the callback"])
-async def test_only_a_folders_admin_takes_a_repository_out_of_its_policy(node, app, name):
+async def test_moving_a_repository_away_from_a_folders_rule_or_callback_needs_the_folders_admin(
+    node, app, name
+):
     user = node.user("admin", app)
     node.grant(user.user, "admin", "new/")
     if name == "the callback":
@@ -336,7 +338,9 @@ async def test_equal_rule_in_a_folder_the_user_cannot_administer_gives_no_exempt
         await rename(node, app, "team/new/app", user)
 
 
-async def test_a_rule_that_is_removed_during_the_comparison_still_applies(node, app, monkeypatch):
+async def test_rename_is_refused_by_a_rule_even_if_an_equal_rule_is_removed_during_the_check(
+    node, app, monkeypatch
+):
     def administers(_guard, _identity, _resource):
         node.policy(RULE, "new/", "main", b"")
         return True
@@ -453,7 +457,9 @@ async def test_fork_that_violates_a_rule_passes_only_as_a_retry_with_the_same_re
         check(ForkRepository(repository_id="another"))
 
 
-async def test_retried_fork_skips_the_checks_only_for_its_reserved_path(node, app, receiver):
+async def test_fork_retry_skips_the_callback_only_if_it_targets_the_path_that_it_reserved(
+    node, app, receiver
+):
     add_callback(node, "new/")
     made = node.reserve("new/app")
     node.create("new/taken")

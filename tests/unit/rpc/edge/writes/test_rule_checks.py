@@ -108,7 +108,7 @@ async def test_a_size_limit_refuses_all_but_deletions_once_it_is_exceeded(checke
     assert set(checker.begin(rules, changes).without_objects(**{size: 11})) == {MAIN}
 
 
-async def test_a_write_that_is_refused_anyway_asks_for_no_repack(checker):
+async def test_write_refused_by_another_rule_requests_no_repack_for_an_exceeded_size_limit(checker):
     rules = rule_for_pushers("main", "alice"), rule("*", max_repository_bytes=1)
     checks = checker.begin(rules, [change(MAIN, FIRST, SECOND)])
 
@@ -135,7 +135,7 @@ async def test_a_refusal_names_the_pushers_of_only_the_rules_for_its_ref(checker
         (change(TOPIC, None, None), False),
     ],
 )
-def test_name_check_runs_for_possible_creations_and_replace_refs(one, expected):
+def test_ref_name_is_checked_only_if_the_ref_may_be_new_or_is_a_replace_ref(one, expected):
     assert needs_name_check(one) == expected
 
 
@@ -259,7 +259,9 @@ async def test_file_sizes_are_checked_unless_the_largest_is_known_to_fit_the_lim
     assert not node.worker_jobs
 
 
-async def test_only_history_of_refs_under_a_rule_is_exempt_from_its_checks(app, walked):
+async def test_file_size_rule_skips_commits_only_if_a_ref_under_that_rule_already_has_them(
+    app, walked
+):
     await app.push(TOPIC, SECOND)
     for pattern, new, expected in [
         ("v*", FIRST, {TAG}),  # the default branch is no exception
@@ -282,7 +284,7 @@ async def test_push_without_violations_is_compared_only_with_its_ref_and_the_def
     assert [set(job.accepted) for job in node.worker_jobs] == [{FIRST.oid, SECOND.oid}]
 
 
-async def test_existing_refs_of_a_moved_in_repository_are_checked_as_new(walked):
+async def test_file_size_rule_refuses_existing_history_of_a_repository_that_moves_under_it(walked):
     rules, arrival = [rule("*", max_file_bytes=1)], change(MAIN, None, FIRST)
     assert not await walked(rules, arrival)
     assert await walked(rules, arrival, is_new=True)
@@ -306,7 +308,7 @@ async def test_protected_files_rule_forbids_deleting_only_the_default_branch(wal
     ],
     ids=["branch", "another branch is kept", "kept branch", "unprotected default branch", "tag"],
 )
-async def test_only_a_deletable_branch_may_revert_to_the_default_branchs_protected_files(
+async def test_resetting_protected_files_to_the_default_branchs_is_allowed_on_deletable_branches(
     app, walked, name, rules, is_allowed
 ):
     await app.push(name, SECOND)
@@ -338,7 +340,9 @@ async def test_moved_tag_and_rewritten_branch_count_as_forced_updates(checker, a
     assert await checker.forced(await app.view(), changes, packs) == {TOPIC, TAG}
 
 
-async def test_no_worker_is_asked_whether_a_tag_is_forced(node, checker, app):
+async def test_moved_tag_counts_as_a_forced_update_without_starting_a_worker_job(
+    node, checker, app
+):
     assert await checker.forced(await app.view(), [change(TAG, FIRST, SECOND)], []) == {TAG}
     assert not node.worker_jobs
 
@@ -364,7 +368,7 @@ async def test_history_checks_accept_a_pack_that_is_already_stored(checker, app)
 # ---- sizes
 
 
-async def test_a_repository_is_measured_only_under_a_size_limit(checker, app):
+async def test_repository_size_is_computed_only_if_a_rule_limits_it(checker, app):
     view, new = await app.view(), [pretended_pack(1)]
     limit = [rule("*", max_repository_bytes=1)]
 

@@ -131,7 +131,7 @@ async def test_write_needs_read_access_to_the_repository_its_objects_come_from(n
         await node.edge.checks.gate.check(proposal)
 
 
-async def test_guest_is_revalidated_before_a_write(node, app):
+async def test_write_is_refused_if_the_guests_login_is_no_longer_valid(node, app):
     revalidator = mock.Mock(renewed=mock.AsyncMock(side_effect=Unauthenticated("no longer")))
     guest = revalidator.now.return_value = Identity("team/:guest", revalidator=revalidator)
 
@@ -276,14 +276,14 @@ async def test_a_write_that_nothing_can_refuse_reads_no_refs(node, app):
     assert not await reads_refs(DELETION)
 
 
-async def test_a_rule_without_a_callback_starts_no_worker_that_it_does_not_need(node, app):
+async def test_push_under_a_no_delete_rule_is_accepted_without_starting_a_worker_job(node, app):
     node.rule(app, "main", no_delete=True)
 
     assert not await refused(node, app, FORWARD, brings=SECOND)
     assert not node.worker_jobs
 
 
-async def test_only_a_write_with_objects_to_walk_waits_for_a_walk_slot(node, app):
+async def test_write_queues_for_a_history_check_slot_only_if_it_has_commits_to_check(node, app):
     node.rule(app, "main", no_force=True)
     walks, asked = Slots(1), asyncio.Event()
     holder, ask = walks.ask(""), walks.ask

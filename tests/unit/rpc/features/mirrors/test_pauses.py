@@ -61,7 +61,9 @@ def test_after_a_backoff_one_mirror_probes_the_source_while_the_others_wait(paus
     assert is_sent(paused, "b") == (status != 401)
 
 
-def test_long_mirror_run_delays_other_mirrors_by_at_most_one_pause(paused, clock):
+def test_mirror_may_retry_after_one_backoff_even_while_another_mirrors_retry_still_runs(
+    paused, clock
+):
     with paused.with_backoff(mirror("a")):
         clock.now += pauses._REFUSED_PAUSE_S
         assert is_sent(paused, "b")

@@ -212,7 +212,9 @@ async def test_skipped_delivery_does_not_wait_for_a_slot():
 
 @pytest.mark.parametrize("build_s", [0.001, 3])
 @in_virtual_time
-async def test_no_delivery_starts_without_the_lease_and_none_is_duplicated(build_s):
+async def test_webhook_deliveries_pause_while_the_senders_lease_is_unconfirmed_and_none_repeats(
+    build_s,
+):
     server = Server(4)
     async with sending_to(server) as sender:
         sender.build_s = build_s
