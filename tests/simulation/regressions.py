@@ -16,7 +16,8 @@ REGRESSIONS: dict[int, str] = {
     107: "an answer that leaves while an earlier process's torn file is still in the folder",
     136: "commits what was not compared (S2): the seed that found that mutant",
     575: "a move of a quiet group, torn by a full disk: the next start removed segments that still "
-    "held acknowledged entries (test_all_entries_survive_a_torn_write_while_compaction_moves_them_to_a_new_segment)",
+    "held acknowledged entries "
+    "(test_all_entries_survive_a_torn_write_while_compaction_moves_them_to_a_new_segment)",
     20261124001006: "a learner without anything became a voter: it was few entries behind, and a "
     "whole state (test_learner_that_needs_a_snapshot_is_not_promoted)",
     20261124012027: "a request that a fault had planned came after the end, and was open when all "
