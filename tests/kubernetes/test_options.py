@@ -120,7 +120,6 @@ def test_pods_with_mtls_become_ready_and_a_drain_never_colocates_two(tmp_path):
         reader.type(f"kubectl taint node machine-{{3,4,5}} {CORDON}")
         own_ca = "config.http.tls.client_ca_file=/var/lib/quorepo/tls/ca.pem"
         reader.type(f"helm install {HELM} --create-namespace --wait --set {own_ca}")
-        reader.follow("Keep the claims")
         for claim in reader.plane.get("-n", "git", "pvc")["items"]:
             options = claim["metadata"]["annotations"]["argocd.argoproj.io/sync-options"]
             assert options == "Prune=false,Delete=false"

@@ -37,6 +37,8 @@ config:
 
 # A Secret with the keys bootstrap-secret, tokens and admin-token, as `quorepo init` writes them.
 # Empty: the chart makes one, once. Argo CD and `helm template` need an existing one.
+# If you pipe `helm template` into `kubectl apply`, add --no-hooks, and run `quorepo node shrink`
+# before you lower `replicas`.
 existingSecret: ""
 # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
 credentialsSecret: ""
@@ -78,6 +80,8 @@ service:
     loadBalancerSourceRanges: []
 
 # git over SSH, as a second port of service.git.
+# Without a LoadBalancer, set config.advertise.ssh_address. If SSH users also reach publicUrl, set
+# config.listen.lfs_over_ssh to false.
 ssh:
   enabled: false
   port: 7425
@@ -98,6 +102,7 @@ tls:
 
 # The backends speak TLS. The annotations tell ingress-nginx so; other controllers have their own.
 # List the controller's addresses in config.listen.trusted_proxies, or the audit names it as the client.
+# If you list the range of all pods, any pod that networkPolicy.clientsFrom admits can forge its address.
 ingress:
   className: ""
   git:
@@ -122,8 +127,11 @@ networkPolicy:
   clientsFrom: []
   metricsFrom: []
   # The nodes of the other site, which need every port. Empty: nobody.
+  # Across Kubernetes clusters, use ipBlock, and different namespaces or clusterDomains.
   otherSite: []
 
+# These need the Prometheus Operator and Grafana's sidecar; set `labels` to match their selectors.
+# An existingSecret needs the key metrics-token, and that token in `tokens` with the role `none`.
 monitoring:
   # The name of the scrape job; it must begin with "quorepo". Default: quorepo-NAMESPACE-RELEASE.
   job: ""
@@ -148,6 +156,7 @@ spread:
   hosts: DoNotSchedule
   # While fewer machines take pods, as during a drain, a pod waits rather than join another, because
   # nothing would move it back later. `hosts: ScheduleAnyway` turns this off.
+  # Losing a machine with two voters stops the cluster, and with local disks can lose the last pushes.
   machinesMin: 3
 nodeSelector: {}
 tolerations: []
@@ -168,6 +177,7 @@ podSecurityContext:
     type: RuntimeDefault
 
 # These also reach the jobs that work on a node's volume or on the backup.
+# A file:// backup needs a shared claim here.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

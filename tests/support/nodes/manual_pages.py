@@ -24,7 +24,7 @@ SECTIONS = {
     "restart": ("operations.md", "Restarting all nodes"),
     "upgrade": ("upgrading.md", "Upgrade"),
     "drain": ("operations.md", "Drain a node"),
-    "prune": ("disk-space.md", "Dead objects"),
+    "prune": ("sizing.md", "Dead objects"),
     "join": ("operations.md", "Add a machine"),
     "add": ("operations.md", "Add a node"),
     "remove": ("operations.md", "Remove a node"),
