@@ -1,4 +1,4 @@
-"""The Go programs of docs/api-clients.md, run as they stand. `make clients` gets the modules."""
+"""The Go programs of deploy/examples, run as they stand. `make clients` gets the modules."""
 
 import asyncio
 import contextlib
@@ -7,7 +7,7 @@ import re
 import time
 import urllib.request
 
-from support.api_projects import build_go, go_blocks, run
+from support.api_projects import build_go, go_example, run
 from support.demo import Demo
 from support.other_clients import ROOT
 from support.peer_nodes import Proxy
@@ -24,7 +24,7 @@ def modules_of(folder):
 
 def built(tmp_path, client):
     project = tmp_path / "app"
-    build_go(project, {"main.go": go_blocks(client)["go"]}, client)
+    build_go(project, {"main.go": go_example("main.go", client)}, client)
     assert modules_of(project) == modules_of(ROOT / "tests/clients" / client)
     return project
 
@@ -33,11 +33,12 @@ def test_documented_go_example_prints_the_documented_output(tmp_path):
     project = built(tmp_path, "connectgo")
     with Demo(tmp_path / "demo") as demo:
         nodes = ",".join(node.http for node in demo.nodes.values())
-        assert run(project, "./app", NODES=nodes, QUOREPO_TOKEN=demo.token) == go_blocks()["text"]
+        printed = run(project, "./app", NODES=nodes, QUOREPO_TOKEN=demo.token)
+        assert printed == go_example("output.txt")
 
 
 def test_nodes_accept_the_keepalive_pings_of_the_grpc_example():
-    (interval_s,) = re.findall(r"\{Time: (\d+) \* time.Second", go_blocks("grpcgo")["go"])
+    (interval_s,) = re.findall(r"\{Time: (\d+) \* time.Second", go_example("main.go", "grpcgo"))
     interval_ms_min = dict(grpc_server._OPTIONS)["grpc.http2.min_ping_interval_without_data_ms"]
     assert int(interval_s) * 1000 > interval_ms_min
 

@@ -1,4 +1,4 @@
-"""docs/api-clients.md, run as it stands with the real grpcurl against a real edge."""
+"""deploy/examples/grpcurl.sh, run as it stands with the real grpcurl against a real edge."""
 
 import json
 import os
@@ -12,12 +12,11 @@ from typing import Any
 import pytest
 from support.edge import TOKEN
 from support.grpc_api import serving_api
-from support.nodes.manual_pages import chapter
 from support.other_clients import installed
 
 ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "127.0.0.1:7421"
-BLOCK = re.compile(r"^```(sh|json)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+RESPONSE = re.compile(r"^# (\{.*)", re.MULTILINE)
 
 
 @pytest.fixture
@@ -28,13 +27,11 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 def test_documented_examples_give_the_documented_responses(address: str) -> None:
     grpcurl = installed("grpcurl")
-    text = chapter("api-clients.md", "grpcurl")
+    text = (ROOT / "deploy/examples/grpcurl.sh").read_text(encoding="utf-8")
     steps: list[tuple[str, Any]] = []
-    for kind, body in BLOCK.findall(text):
-        if kind == "sh":
-            steps.append((body.replace(ADDRESS, address), None))
-        else:
-            steps[-1] = (steps[-1][0], json.loads(body))
+    for step in text.replace(ADDRESS, address).split("\n\n"):
+        shown = RESPONSE.search(step)
+        steps.append((f"{step}\n", json.loads(shown[1]) if shown else None))
     assert len(steps) >= 8
     setup = steps[0][0]
     environment = {
@@ -61,7 +58,7 @@ def test_documented_examples_give_the_documented_responses(address: str) -> None
 
 
 def alike(expected: Any, told: Any) -> bool:
-    """Whether an answer has what the page shows of it."""
+    """Whether an answer has what the example shows of it."""
     if isinstance(expected, dict):
         return isinstance(told, dict) and all(
             key in told and alike(value, told[key]) for key, value in expected.items()

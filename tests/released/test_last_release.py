@@ -86,8 +86,9 @@ def test_the_examples_of_the_released_client_run(
     upgraded: Upgraded, released: Program, tmp_path: Path, ours: bool
 ) -> None:
     demo = upgraded.demo
+    [page] = released.tree.glob("docs/client*.md")  # client.md up to 0.15.0
     (OURS if ours else released).run(
-        str(ROOT / "tests/support/client_page.py"), str(released.tree / "docs/client.md"),
+        str(ROOT / "tests/support/client_page.py"), str(page),
         cwd=tmp_path, QUOREPO_TOKEN=demo.token,
         QUOREPO_ENDPOINT=",".join(node.grpc for node in demo.nodes.values()),
     )  # fmt: skip

@@ -1,7 +1,6 @@
 """Builds projects that use the API from TypeScript and Go, as the manual says."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -10,6 +9,7 @@ from pathlib import Path
 from support.nodes.manual_pages import blocks, chapter
 from support.other_clients import ROOT, installed
 
+EXAMPLES = ROOT / "deploy/examples"
 # Without optimization and debug data, which cost a third of the time.
 BUILD = "GOGC=400 go build -gcflags='example.com/app/...=-N -l -dwarf=false' -ldflags=-w -o app ."
 
@@ -33,12 +33,10 @@ def typescript_project(tmp_path_factory):
     # npm needs no registry for these. It removes one that the package does not declare.
     for name in ("@bufbuild/protobuf", "@connectrpc"):
         shutil.copytree(modules / name, project / "node_modules" / name)
-    page = (ROOT / "docs/typescript.md").read_text(encoding="utf-8")
-    found = re.findall(r"^```\w+\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
-    install, first, forks, receiver = found
+    [(_, install)] = blocks(chapter("clients.md", "TypeScript"))
     (project / "package.json").write_text('{"type": "module"}')
-    (project / "page.ts").write_text(first + forks, encoding="utf-8")
-    (project / "receiver.ts").write_text(receiver, encoding="utf-8")
+    shutil.copy(EXAMPLES / "typescript/commit.mts", project / "page.ts")
+    shutil.copy(EXAMPLES / "typescript/receiver.mts", project / "receiver.ts")
     shutil.copytree(ROOT / "tests/clients/typescript", project, dirs_exist_ok=True)
     run(project, install, SOURCE=str(source), npm_config_offline="true")
     types = f"--skipLibCheck --types node --typeRoots {modules}/@types"
@@ -46,9 +44,8 @@ def typescript_project(tmp_path_factory):
     return project
 
 
-def go_blocks(client="connectgo"):
-    connect, grpc = chapter("api-clients.md", "Go").split("### Use several nodes over gRPC")
-    return dict(blocks({"connectgo": connect, "grpcgo": grpc}[client]))
+def go_example(name, client="connectgo"):
+    return (EXAMPLES / client / name).read_text(encoding="utf-8")
 
 
 def build_go(project, sources, client="connectgo"):
@@ -58,7 +55,7 @@ def build_go(project, sources, client="connectgo"):
     for name, text in sources.items():
         (project / name).write_text(text, encoding="utf-8")
     run(
-        project, go_blocks(client)["sh"] + BUILD,
+        project, go_example("generate.sh", client) + BUILD,
         PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", SOURCE=str(ROOT),
         GOMODCACHE=str(modules), GOPROXY=(modules / "cache/download").as_uri(),
         GOSUMDB="off",  # the download has been checked against go.sum

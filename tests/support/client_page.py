@@ -1,4 +1,4 @@
-"""The examples of docs/client.md, run in their order as one program.
+"""The examples of docs/clients.md, run in their order as one program.
 
 A script too, `client_page.py PAGE`, for an interpreter with another quorepo: so it imports nothing
 of these tests. The cluster is that of QUOREPO_ENDPOINT and QUOREPO_TOKEN.

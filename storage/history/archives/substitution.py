@@ -1,7 +1,7 @@
 """`export-subst`: expands `$Format:…$` with the placeholders of git's pretty formats.
 
 As in git, an unknown placeholder stays as it is. So do two that are meant for a terminal;
-docs/api.md names them.
+storage/DESIGN.md names them.
 """
 
 import functools

@@ -1,4 +1,4 @@
-// The modules that docs/api-clients.md gets. tests/clients/test_go.py compares them.
+// The modules that deploy/examples/connectgo gets. tests/clients/test_go.py compares them.
 module quorepo/tests/clients/connectgo
 
 go 1.27.0

@@ -1,4 +1,4 @@
-// The modules that docs/api-clients.md gets for gRPC. tests/clients/test_go.py compares them.
+// The modules that deploy/examples/grpcgo gets. tests/clients/test_go.py compares them.
 module quorepo/tests/clients/grpcgo
 
 go 1.27.0

@@ -91,7 +91,7 @@ def told(events):
 
 
 def keep(paths, events):
-    """The recipe of docs/forge.md."""
+    """The recipe of docs/api.md."""
     for event in events:
         if event.kind == "repository_deleted" or not event.path:
             paths.pop(event.repository_id, None)

@@ -35,7 +35,7 @@ def test_the_examples_of_the_documentation_run(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("QUOREPO_ENDPOINT", endpoint)
     monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
-    run_examples(ROOT / "docs/client.md")
+    run_examples(ROOT / "docs/clients.md")
 
 
 def test_synchronous_client_code_generated_from_the_asynchronous_one_is_up_to_date() -> None:

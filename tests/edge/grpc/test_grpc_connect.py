@@ -490,7 +490,7 @@ def test_the_client_certificates_of_grpc_are_not_bypassed(tmp_path: Path) -> Non
 
 @pytest.mark.skipif(not shutil.which("jq"), reason="the examples need jq")
 def test_curl_examples_in_the_manual_print_the_documented_output(api: Api, tmp_path: Path) -> None:
-    page = chapter("api-clients.md", "curl")
+    page = chapter("clients.md", "curl")
     script = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
     env = {"PATH": os.environ["PATH"], "URL": f"http://{api.under_test.address}", "TOKEN": TOKEN}
     command = ["bash", "-eo", "pipefail", "-c", script]

@@ -314,7 +314,7 @@ def test_documented_commands_move_an_expiring_fork_to_a_team_folder_and_clear_it
     fork, promoted = f"{site.old}task-9", f"{site.new}service"
     site.client.repositories.fork(site.path, fork, expires_in_s=7200)
     site.grant("write", site.new)
-    block = block_with("docs/forge.md", "--allow-weaker")
+    block = block_with("docs/api.md", "--allow-weaker")
     block = block.replace("agents/task-9", fork).replace("team/service", promoted)
     environment = {
         "PATH": f"{Path(sys.executable).parent}:{ENVIRONMENT['PATH']}",

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 from released.program import RELEASES, provide
-from support.api_projects import build_go, go_blocks, typescript_project
+from support.api_projects import build_go, go_example, typescript_project
 from support.empty_machines import NODES, can_make_empty_machines, empty_machines, shell
 from support.empty_machines.site import GROUPS, URL, Site, balancer, silent
 from support.nodes.manual_pages import page, run_page, run_steps, section, steps
@@ -51,7 +51,7 @@ export QUOREPO_TOKEN=$(cat prod/admin-token)
 def programs(tmp_path_factory, pytestconfig):
     folder = typescript_project(tmp_path_factory)
     shutil.copytree(Path(__file__).with_name("busy_clients"), folder, dirs_exist_ok=True)
-    example = go_blocks()["go"].replace("func main()", "func example()")
+    example = go_example("main.go").replace("func main()", "func example()")
     build_go(folder / "go", {"page.go": example, "main.go": (folder / "client.go").read_text()})
     released = provide(RELEASES[-1], pytestconfig.cache.mkdir("released")).tree
     shutil.copytree(released, folder / "released", symlinks=True)

@@ -1,5 +1,5 @@
 // Commits, reads and watches until the file `stop` exists. See ../test_running_clients.py.
-// bearer, must, retry and isDefinite come from docs/api-clients.md.
+// bearer, must, retry and isDefinite come from deploy/examples/connectgo/main.go.
 package main
 
 import (

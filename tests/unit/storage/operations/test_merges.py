@@ -1,6 +1,6 @@
 """Merges, cherry-picks, reverts and rebases on random histories: git's trees, or git's refusal.
 
-What may differ stands in docs/merging.md and in `agrees`, and nowhere else. Many files of the
+What may differ stands in storage/DESIGN.md and in `agrees`, and nowhere else. Many files of the
 histories are equal, and moved.
 """
 
