@@ -432,7 +432,7 @@ def test_node_may_update_only_the_pvcs_of_its_own_helm_release(release):
 def test_documented_steps_update_the_ca_bundle_in_the_immutable_configmap(release, tmp_path):
     release.helm("install")
     release.fill_record()
-    (block,) = (one for one in page("certificates.md").split("```") if "replace --force" in one)
+    (block,) = (one for one in page("network.md").split("```") if "replace --force" in one)
     block = block.removeprefix("sh").replace("-n git ", f"-n {release.namespace} ")
     script = f"cd {tmp_path} && {block.replace('~/git-quorepo/', '')}"
     assert release.plane.run("sh", "-c", script, check=False).returncode, "ca.pem is missing"

@@ -12,13 +12,13 @@ from support.waiting import eventually
 
 # The page and the heading of each task whose blocks a test runs.
 SECTIONS = {
-    "name": ("proxies.md", "Name an existing cluster"),
-    "nginx": ("proxies.md", "Let nginx end TLS"),
-    "retransmit": ("proxies.md", "Detect lost machines"),
-    "probe": ("proxies.md", "Health probes"),
-    "renew": ("certificates.md", "Manage certificates"),
-    "extend CA": ("certificates.md", "Extend the CA"),
-    "replace CA": ("certificates.md", "Replace the CA"),
+    "name": ("network.md", "Name an existing cluster"),
+    "nginx": ("network.md", "Let nginx end TLS"),
+    "retransmit": ("network.md", "Detect lost machines"),
+    "probe": ("network.md", "Health probes"),
+    "renew": ("network.md", "Manage certificates"),
+    "extend CA": ("network.md", "Extend the CA"),
+    "replace CA": ("network.md", "Replace the CA"),
     "metrics": ("monitoring.md", "Collect metrics"),
     "health": ("monitoring.md", "Cluster health"),
     "restart": ("operations.md", "Restarting all nodes"),

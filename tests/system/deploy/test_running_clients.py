@@ -1,7 +1,7 @@
 """Running clients behind the shipped HAProxy file survive maintenance and lost nodes.
 
 Each program of busy_clients/ has its own repository, and prints `wrote`, `read` and `saw` with each
-commit. The waits are those of docs/proxies.md; `pytest -s` prints the measured ones.
+commit. The waits are those of docs/network.md; `pytest -s` prints the measured ones.
 """
 
 import collections

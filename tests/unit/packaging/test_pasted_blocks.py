@@ -33,7 +33,7 @@ LOSES_DATA = re.compile(
     r"|(delete|purge|--erase) .*--yes|mirror .*--overwrite"
 )
 WHY_A_SECOND_PASTE_IS_SAFE = {
-    "certificates.md: Replace the CA": "stops because the new CA's folder is gone",
+    "network.md: Replace the CA": "stops because the new CA's folder is gone",
     "kubernetes.md: Grow and shrink": "the claims are gone",
     "in-front-of-a-forge.md: Remove a leaked secret": "it drops only another cached copy",
     "in-front-of-a-forge.md: With a backup": "it drops only another cached copy",
