@@ -1,4 +1,4 @@
-"""Every command of docs/second-site.md runs, in the page's order, and prints what the page shows.
+"""Every command of docs/recovery.md, "A second site", runs in order and prints what it shows.
 
 `pytest -s` prints the transcript.
 """
@@ -7,7 +7,7 @@ import re
 
 import pytest
 from support.empty_machines import can_make_empty_machines, empty_machines, run_shell
-from support.nodes.manual_pages import page, run_page
+from support.nodes.manual_pages import chapter, page, run_page
 from support.pasting import block_with
 
 pytestmark = pytest.mark.skipif(
@@ -57,7 +57,8 @@ def test_guide_sets_up_a_second_site_fails_over_and_fails_back(tmp_path, count):
         run_page(machines, starting, groups)
         # The later steps need the admin token, and git1 with its data.
         assert "No such file" in paste_again(machines, "laptop", "deployment.md", "--exclude", fit)
-        returning, _, moving_back = fit(page("second-site.md")).partition("## Move back")
+        second_site = fit(chapter("recovery.md", "A second site"))
+        returning, _, moving_back = second_site.partition("### Move back")
         run_page(machines, returning, groups)
-        assert "File exists" in paste_again(machines, "git1", "second-site.md", "node export", fit)
+        assert "File exists" in paste_again(machines, "git1", "recovery.md", "quorepo/saved", fit)
         run_page(machines, moving_back, groups)

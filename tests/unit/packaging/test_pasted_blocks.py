@@ -45,7 +45,7 @@ WHY_A_SECOND_PASTE_IS_SAFE = {
     "leaked-secret.md: 2. Rewrite and push": "clones again, and finds no secret",
     "leaked-secret.md: 3. Remove it from the nodes": "nothing is unreachable",
     "leaked-secret.md: 5. Remove it from the backup": "makes another copy first",
-    "second-site.md: The first site returns": "stops because the export exists",
+    "recovery.md: The first site returns": "stops because the export exists",
     "tutorial.md: 4. Undo a force push": "pushes the same commit",
 }
 
