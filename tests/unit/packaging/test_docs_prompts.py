@@ -23,7 +23,11 @@ def test_manual_keeps_commands_run_on_a_node_apart_from_commands_that_need_a_tok
 
 
 # These commands run elsewhere than on the deployment guide's machines.
-ELSEWHERE = {"network.md": "Extend the CA in containers", "monitoring.md": "Slow requests"}
+ELSEWHERE = {
+    "network.md": "Extend the CA in containers",
+    "monitoring.md": "Slow requests",
+    "recovery.md": "A second site",
+}
 
 
 @pytest.mark.parametrize("name", sorted({name for name, _ in SECTIONS.values()}))
