@@ -38,7 +38,7 @@ def run(api, tmp_path_factory):
 @pytest.fixture(scope="module")
 def provider(run):
     """The provider, after the commands of the manual."""
-    commands = re.findall(r"^quorepo (.*)", chapter("single-sign-on.md", "Set it up"), re.M)
+    commands = re.findall(r"^quorepo (.*)", chapter("access.md", "Single sign-on"), re.M)
     assert len(commands) <= 5
     with running_provider() as provider:
         for command in commands:

@@ -26,7 +26,9 @@ from quorepo.rpc.client.synchronous.users import Users
 def api(tmp_path_factory):
     allowed = {"allow_http": True, "allow_private": True}
     folder = tmp_path_factory.mktemp("node") / "data"
-    with serving_api(folder, imports=allowed, callbacks=allowed) as api:
+    make_key(folder.parent / "signing-key")
+    git = {"signing_key_file": folder.parent / "signing-key"}
+    with serving_api(folder, imports=allowed, callbacks=allowed, git=git) as api:
         yield api
 
 

@@ -284,7 +284,7 @@ def test_undelete_command_accepts_allow_weaker(site, endpoint):
         assert CliRunner().invoke(undelete, arguments, env=environment).exit_code == code
 
 
-@pytest.mark.parametrize("page", ["leaked-secret.md", "tier.md"])
+@pytest.mark.parametrize("page", ["security.md", "tier.md"])
 def test_documented_repository_replacement_works_on_a_path_with_a_token_binding(
     site, endpoint, work, page
 ):

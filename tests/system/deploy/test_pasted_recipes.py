@@ -14,7 +14,7 @@ from support.pasting import ROOT, block_with, paste
 
 import quorepo
 
-LEAK = "docs/leaked-secret.md"
+LEAK = "docs/security.md"
 MOVING_IN = "docs/moving-in.md"
 REWRITE = block_with(LEAK, "filter-repo")
 

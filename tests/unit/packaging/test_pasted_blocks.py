@@ -42,9 +42,9 @@ WHY_A_SECOND_PASTE_IS_SAFE = {
     "kubernetes.md: Start the new cluster": "stops without the hold",
     "kubernetes.md: The first site returns": "stops without the hold",
     "kubernetes.md: Uninstall": "the claims are gone",
-    "leaked-secret.md: 2. Rewrite and push": "clones again, and finds no secret",
-    "leaked-secret.md: 3. Remove it from the nodes": "nothing is unreachable",
-    "leaked-secret.md: 5. Remove it from the backup": "makes another copy first",
+    "security.md: 2. Rewrite and push": "clones again, and finds no secret",
+    "security.md: 3. Remove it from the nodes": "nothing is unreachable",
+    "security.md: 5. Remove it from the backup": "makes another copy first",
     "recovery.md: The first site returns": "stops because the export exists",
     "tutorial.md: 4. Undo a force push": "pushes the same commit",
 }

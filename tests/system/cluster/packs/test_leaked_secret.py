@@ -1,4 +1,4 @@
-"""Runs the commands of docs/leaked-secret.md, and searches all disks and stores for the secret."""
+"""Runs the numbered steps of docs/security.md, and searches all disks and stores for the secret."""
 
 import contextlib
 import os
@@ -64,7 +64,8 @@ def leak(demo, work, tmp_path):
 
 @pytest.mark.timeout(600)
 def test_documented_steps_remove_a_secret_from_nodes_tier_and_backup(tmp_path, work):
-    rewrite, plan, erase, expire, purge = (b for _, b in shell_blocks("docs/leaked-secret.md"))
+    steps = (block for heading, block in shell_blocks("docs/security.md") if heading[0].isdigit())
+    rewrite, plan, erase, expire, purge = steps
     tier, backup = tmp_path / "tier", tmp_path / "backup"
     options = [f"--set={store.name}.url={store.as_uri()}" for store in (tier, backup)]
     options.append("--set=tier.free_bytes_min=1MiB")  # the default evicts on a fairly full disk
