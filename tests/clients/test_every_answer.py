@@ -1,6 +1,6 @@
 """Every git client gets every kind of answer, and reports a success only for what really happened.
 
-The drivers call each library as docs/libraries.md says. A test compares the driver's exit code with
+The drivers call each library as docs/git.md says. A test compares the driver's exit code with
 the refs that the node has, or with the objects that the client has.
 """
 

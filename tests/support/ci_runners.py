@@ -1,6 +1,6 @@
 """Shell scripts with the git commands by which CI runners check a commit out.
 
-Each follows its recipe in docs/in-front-of-a-forge.md, prints the URL that it fetches from, and
+Each follows its recipe in docs/mirrors.md, prints the URL that it fetches from, and
 ends in the work tree, with the credential that the job's own steps have.
 They read FORGE, ORG, CLUSTER, TOKEN, REF and SHA.
 """

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/in-front-of-a-forge.md."""
+"""Runs the commands for a cache in docs/mirrors.md."""
 
 import os
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from support.git import WITH_A_HOME
 
-_PAGE = Path(__file__).parents[2] / "docs/in-front-of-a-forge.md"
+_PAGE = Path(__file__).parents[2] / "docs/mirrors.md"
 
 
 def code_under(heading):

@@ -81,7 +81,7 @@ def fail(old, status=503, **headers):
 
 
 def test_commands_in_the_in_front_of_a_forge_guide_work(api, old, endpoint, tmp_path):
-    """Runs docs/in-front-of-a-forge.md."""
+    """Runs docs/mirrors.md."""
     bare_clone(old.bare, old.served.root / "acme/app.git")
     old.served.authorization = "Bearer secret"
     cluster = api.under_test.url("x").rpartition("/")[0]

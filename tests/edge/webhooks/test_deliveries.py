@@ -23,6 +23,7 @@ from support.git import ENVIRONMENT, git, use_ref_files
 from support.grpc_api import serving_api
 from support.http_backend import backend, bare_clone
 from support.importing import answer, imported
+from support.nodes.manual_pages import chapter
 from support.waiting import PATIENCE_S
 from support.webhook_receiver import ANSWER, LISTENING, SECRET, receiving
 
@@ -43,7 +44,6 @@ from quorepo.types import RefUpdate
 from quorepo.v1.cluster_pb2 import GetStatusRequest, GetStatusResponse
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
 
-PAGE = Path(__file__).parents[3] / "docs" / "webhooks.md"
 OPEN = {"allow_http": True, "allow_private": True}
 DAY_MS = 86_400_000
 
@@ -703,7 +703,8 @@ def test_commands_in_the_webhook_documentation_work(
 ):
     environment = ENVIRONMENT | {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
     environment["PATH"] += f":{Path(sys.executable).parent}"
-    adding, mending, replacing, removing = re.findall(r"(?s)```sh\n(.*?)```", PAGE.read_text())
+    steps = chapter("mirrors.md", "Webhooks")
+    adding, mending, replacing, removing = re.findall(r"(?s)```sh\n(.*?)```", steps)
 
     def run(block, **values):
         command = ["bash", "-ec", block.replace("https://ci.example/hook", receiver.url)]

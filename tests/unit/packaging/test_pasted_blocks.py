@@ -35,8 +35,8 @@ LOSES_DATA = re.compile(
 WHY_A_SECOND_PASTE_IS_SAFE = {
     "network.md: Replace the CA": "stops because the new CA's folder is gone",
     "kubernetes.md: Grow and shrink": "the claims are gone",
-    "in-front-of-a-forge.md: Remove a leaked secret": "it drops only another cached copy",
-    "in-front-of-a-forge.md: With a backup": "it drops only another cached copy",
+    "mirrors.md: Remove a leaked secret": "it drops only another cached copy",
+    "mirrors.md: With a backup": "it drops only another cached copy",
     "kubernetes.md: A lost volume": "a majority is ready without this pod",
     "kubernetes.md: The release is still there": "stops without the hold",
     "kubernetes.md: Start the new cluster": "stops without the hold",

@@ -1,4 +1,4 @@
-"""The recipes of docs/in-front-of-a-forge.md serve CI jobs from a Gitea's private repositories."""
+"""The recipes of docs/mirrors.md serve CI jobs from a Gitea's private repositories."""
 
 import itertools
 import re

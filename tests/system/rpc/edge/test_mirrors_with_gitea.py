@@ -1,4 +1,4 @@
-"""The steps of docs/mirrors.md and docs/in-front-of-a-forge.md work with Gitea and LFS files."""
+"""The steps of docs/mirrors.md work with Gitea and LFS files."""
 
 import base64
 import os
@@ -14,15 +14,16 @@ from support.forge_page import follow_the_page
 from support.git import WITH_A_HOME, refs_of
 from support.git_lfs import LfsTree
 from support.gitea import Gitea
+from support.nodes.manual_pages import chapter
 from support.waiting import eventually
 
-PAGE = Path(__file__).parents[4] / "docs/mirrors.md"
 OPEN = "--set", "imports.allow_http=true", "--set", "imports.allow_private=true"
 
 
 @pytest.mark.slow  # installs Gitea
 def test_documented_migration_from_gitea_works_and_mirrors_pushes_back(tmp_path):
-    follow, switch, send_back = re.findall(r"```bash\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    steps = chapter("mirrors.md", "Move in without downtime")
+    follow, switch, send_back = re.findall(r"```bash\n(.*?)```", steps, re.DOTALL)
     with Gitea(tmp_path / "gitea") as gitea, Demo(tmp_path / "demo", *OPEN) as demo:
         name, node = next(iter(demo.nodes.items()))
         old, new = gitea.url("app"), demo.url(name, "team/app")
