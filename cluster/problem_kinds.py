@@ -69,7 +69,7 @@ class Kind(enum.StrEnum):
     MAJORITY_BEHIND = "majority_behind", Properties(
         Subject.CLUSTER,
         "The majority needs a voter that is behind, so [pushes "
-        "wait](zones.md#low-bandwidth-links). Start the missing voter.",
+        "wait](operations.md#slow-links). Start the missing voter.",
         stops_service=True,
         headline=Headline(4, "pushes wait for a voter that is behind"),
     )
@@ -81,7 +81,7 @@ class Kind(enum.StrEnum):
     NO_PUSHES = "no_pushes", Properties(
         Subject.CLUSTER,
         "No node accepts pushes, for example because [all disks are "
-        "full](disk-space.md#all-disks-are-full). Draining every node does not count.",
+        "full](sizing.md#all-disks-are-full). Draining every node does not count.",
         stops_service=True,
     )
     ENTRY_FAILS = "entry_fails", Properties(
@@ -103,7 +103,7 @@ class Kind(enum.StrEnum):
     )
     LEADER_MISPLACED = "leader_misplaced", Properties(
         Subject.CLUSTER,
-        "The leader is not [preferred](zones.md#which-node-leads), or is much farther from a "
+        "The leader is not [preferred](operations.md#which-node-leads), or is much farther from a "
         "majority than another voter.",
     )
     SECOND_CLUSTER = "second_cluster", Properties(
@@ -112,20 +112,20 @@ class Kind(enum.StrEnum):
     )
     SUPERSEDED = "superseded", Properties(
         Subject.CLUSTER,
-        "Another cluster [has taken over](second-site.md#the-first-site-returns), and this one "
+        "Another cluster [has taken over](recovery.md#the-first-site-returns), and this one "
         "refuses reads and writes.",
         stops_service=True,
     )
     NO_LEASE = "no_lease", Properties(
         Subject.CLUSTER,
-        "A node cannot renew [its lease](second-site.md#when-the-old-site-stops-writing) in the "
+        "A node cannot renew [its lease](recovery.md#when-the-old-site-stops-writing) in the "
         "archive, and refuses writes.",
         stops_service=True,
     )
     TOO_OLD = "too_old", Properties(
         Subject.CLUSTER,
-        "A member has [a release that this one refuses](upgrading.md#from-an-older-release), so "
-        "they do not replicate to each other.",
+        "A member has [a release that this one refuses](older-clusters.md#from-an-older-release), "
+        "so they do not replicate to each other.",
     )
     LEVEL_HELD = "level_held", Properties(
         Subject.CLUSTER,
@@ -139,13 +139,14 @@ class Kind(enum.StrEnum):
     )
     LOG_TIME_AHEAD = "log_time_ahead", Properties(
         Subject.CLUSTER,
-        "[Log time](clocks.md#set-log-time-back) is ahead of all clocks, so tokens expire early.",
+        "[Log time](troubleshooting.md#set-log-time-back) is ahead of all clocks, so tokens "
+        "expire early.",
         stops_service=True,
     )
     DELETION_PAUSED = "deletion_paused", Properties(
         Subject.CLUSTER,
-        "Time-based deletion [pauses](clocks.md#the-pause-after-a-jump) after downtime or a clock "
-        "jump.",
+        "Time-based deletion [pauses](../cluster/state/DESIGN.md#wrong-clocks) after downtime "
+        "or a clock jump.",
     )
 
     NODE_SILENT = "node_silent", Properties(
@@ -205,7 +206,7 @@ class Kind(enum.StrEnum):
     )
     CLOCK_OFF = "clock_off", Properties(
         Subject.NODES,
-        "A node's [clock](clocks.md) is a minute or more off.",
+        "A node's [clock](troubleshooting.md#wrong-clocks) is a minute or more off.",
     )
     JOB_FAILING = "job_failing", Properties(
         Subject.NODES,
@@ -255,7 +256,7 @@ class Kind(enum.StrEnum):
 
     DISK_FULL = "disk_full", Properties(
         Subject.DATA,
-        "A node's free space is [below its reserve](disk-space.md#the-disk-is-filling-up), so it "
+        "A node's free space is [below its reserve](sizing.md#the-disk-is-filling-up), so it "
         "refuses pushes.",
     )
     DISK_STALLED = "disk_stalled", Properties(
@@ -298,12 +299,12 @@ class Kind(enum.StrEnum):
 
     CERTIFICATE_EXPIRES = "certificate_expires", Properties(
         Subject.CERTIFICATES,
-        "A certificate or the signing key [expires](certificates.md#what-expires) soon, or has "
+        "A certificate or the signing key [expires](network.md#manage-certificates) soon, or has "
         "expired.",
     )
     CA_EXPIRES = "ca_expires", Properties(
         Subject.CERTIFICATES,
-        "The cluster's CA expires within a year. [Extend it](certificates.md#extend-the-ca).",
+        "The cluster's CA expires within a year. [Extend it](network.md#extend-the-ca).",
     )
     CERTIFICATE_UNUSABLE = "certificate_unusable", Properties(
         Subject.CERTIFICATES,
@@ -315,7 +316,7 @@ class Kind(enum.StrEnum):
     )
     URL_DOWN = "url_down", Properties(
         Subject.CERTIFICATES,
-        "A node's `advertise.http_url` has [stopped working](proxies.md#a-proxy-is-down).",
+        "A node's `advertise.http_url` has [stopped working](network.md#a-proxy-is-down).",
         headline=Headline(
             6, "an advertised URL does not work, so clients may be unable to connect"
         ),
@@ -338,7 +339,7 @@ class Kind(enum.StrEnum):
     )
     SSH_ALGORITHMS_DIFFER = "ssh_algorithms_differ", Properties(
         Subject.SETTINGS,
-        "Nodes offer different [SSH algorithms](certificates.md#algorithms).",
+        "Nodes offer different [SSH algorithms](network.md#algorithms).",
     )
     USERS_FILES_DIFFER = "users_files_differ", Properties(
         Subject.SETTINGS,
@@ -365,7 +366,7 @@ class Kind(enum.StrEnum):
     )
     WEBHOOK_STUCK = "webhook_stuck", Properties(
         Subject.SETTINGS,
-        "A [webhook](webhooks.md#a-stuck-webhook) needs an admin.",
+        "A [webhook](mirrors.md#a-stuck-webhook) needs an admin.",
     )
     MIRROR_STUCK = "mirror_stuck", Properties(
         Subject.SETTINGS,
@@ -373,7 +374,7 @@ class Kind(enum.StrEnum):
     )
     MOVE_STALLED = "move_stalled", Properties(
         Subject.SETTINGS,
-        "A [folder's move](renaming.md#while-it-runs) has stood still for five minutes.",
+        "A [folder's move](git.md#move-a-folder) has stood still for five minutes.",
     )
 
     BACKUP_BEHIND = "backup_behind", Properties(

@@ -1,6 +1,6 @@
 """quorepo: Git storage that survives losing a machine.
 
-`quorepo.Client` and `quorepo.aio.Client` talk to a cluster (docs/client.md); `quorepo.errors` is
+`quorepo.Client` and `quorepo.aio.Client` talk to a cluster (docs/clients.md); `quorepo.errors` is
 what they raise and `quorepo.types` what they return. They are imported when they are used.
 
 The packages `quorepo.cluster`, `quorepo.storage` and `quorepo.rpc` are the top-level folders of the

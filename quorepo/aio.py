@@ -1,4 +1,4 @@
-"""The client for asyncio: `quorepo.aio.Client` (docs/client.md)."""
+"""The client for asyncio: `quorepo.aio.Client` (docs/clients.md)."""
 
 from quorepo.rpc.client.asynchronous.client import Client
 from quorepo.rpc.client.asynchronous.listing import Listing

@@ -1,4 +1,4 @@
-"""What calls of `quorepo.Client` take and return (docs/client.md)."""
+"""What calls of `quorepo.Client` take and return (docs/clients.md)."""
 
 from quorepo.rpc.client import (
     access_types,

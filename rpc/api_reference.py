@@ -23,8 +23,8 @@ _INTRODUCTION = """\
 
 Generated from `protos/quorepo/v1` by `make generate`; do not edit. What the calls have in common:
 [api.md](api.md), [api-errors.md](api-errors.md). The client for Python:
-[client.md](client.md). [options.proto](#optionsproto) explains the facts below each call, and the
-`bytes` that `quorepo api` shows as text.
+[clients.md](clients.md). [options.proto](#optionsproto) explains the facts below each call,
+and the `bytes` that `quorepo api` shows as text.
 """
 # Numbers of fields in descriptor.proto, as paths of source locations name them.
 _MESSAGES, _ENUMS, _SERVICES, _EXTENSIONS = 4, 5, 6, 7

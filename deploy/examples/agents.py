@@ -6,7 +6,7 @@ COMMAND is the agent. It runs in a clone of the fork, commits, and calls `git pu
 runs it in a sandbox. The platform itself holds no clone: quorepo compares and merges. Its token is
 in QUOREPO_TOKEN. It needs `admin` on REPOSITORY, or `write` once the files of CI are protected
 there. It also needs `write` on agents/, or `admin` if a rule protects that whole folder.
-See docs/forge.md.
+See docs/api.md.
 """
 
 # ruff: noqa: T201 - this program reports on standard output

@@ -1,4 +1,4 @@
-"""A small forge on quorepo: its own users, and a look at every push. See docs/forge.md.
+"""A small forge on quorepo: its own users, and a look at every push. See docs/api.md.
 
     python forge.py USERS.json SECRET_FILE PORT
 

@@ -166,7 +166,7 @@ class RepositoryServiceServicer:
     def RenameRepository(self, request, context):
         """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
         the new path has a repository. If both paths end with a slash, it moves a folder with its settings, in many
-        steps; after an interruption, repeat the call or swap its paths. See docs/renaming.md.
+        steps; after an interruption, repeat the call or swap its paths. See docs/git.md.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -45,7 +45,7 @@ class RepositoryServiceStub:
     RenameRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.RenameRepositoryRequest, _repository_pb2.RenameRepositoryResponse]
     """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
     the new path has a repository. If both paths end with a slash, it moves a folder with its settings, in many
-    steps; after an interruption, repeat the call or swap its paths. See docs/renaming.md.
+    steps; after an interruption, repeat the call or swap its paths. See docs/git.md.
     """
     ForkRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ForkRepositoryRequest, _repository_pb2.ForkRepositoryResponse]
     """Creates a repository with the refs and the objects of another repository. It takes no disk space: the
@@ -110,7 +110,7 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     RenameRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.RenameRepositoryRequest, _repository_pb2.RenameRepositoryResponse]  # type: ignore[assignment]
     """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
     the new path has a repository. If both paths end with a slash, it moves a folder with its settings, in many
-    steps; after an interruption, repeat the call or swap its paths. See docs/renaming.md.
+    steps; after an interruption, repeat the call or swap its paths. See docs/git.md.
     """
     ForkRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.ForkRepositoryRequest, _repository_pb2.ForkRepositoryResponse]  # type: ignore[assignment]
     """Creates a repository with the refs and the objects of another repository. It takes no disk space: the
@@ -202,7 +202,7 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_repository_pb2.RenameRepositoryResponse, _abc.Awaitable[_repository_pb2.RenameRepositoryResponse]]:
         """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
         the new path has a repository. If both paths end with a slash, it moves a folder with its settings, in many
-        steps; after an interruption, repeat the call or swap its paths. See docs/renaming.md.
+        steps; after an interruption, repeat the call or swap its paths. See docs/git.md.
         """
 
     @_abc_1.abstractmethod

@@ -88,7 +88,7 @@ class ClusterSection(Section):
     preferred_leaders: tuple[NodeName, ...] = Field(
         (),
         description="The nodes that should lead, in any order. Another voter leads only while "
-        "none of them can (docs/zones.md). Empty: the leader stays where it is.",
+        "none of them can (docs/operations.md). Empty: the leader stays where it is.",
     )
 
     @model_validator(mode="after")

@@ -55,7 +55,7 @@ class NodeSection(Section):
         default="",
         repr=False,
         description="The proxy for imports, mirrors, webhooks, callbacks and issuers, as "
-        "`http://[USER:PASSWORD@]HOST:PORT` (docs/proxies.md). Empty: they connect directly.",
+        "`http://[USER:PASSWORD@]HOST:PORT` (docs/network.md). Empty: they connect directly.",
     )
 
     @field_validator("proxy_url")
@@ -106,7 +106,7 @@ class PushSection(Section):
         "",
         pattern=r"^(refs/[A-Za-z0-9_-]+)?$",
         description="With `refs/land`, a push to refs/land/BRANCH puts its commits on top of "
-        "BRANCH, and no such ref is stored (docs/landing.md). Empty: off.",
+        "BRANCH, and no such ref is stored (docs/git.md). Empty: off.",
     )
     waiting_max: int = Field(
         1000,
@@ -220,12 +220,12 @@ class SshSection(Section):
         (),
         description="Types of host keys to derive from `cluster.tls.ca_key_file`, in addition to "
         "any key files. If neither is set, the node offers the keys that the cluster was created "
-        "with. Read [SSH host keys](certificates.md#ssh-host-keys) before you add a type.",
+        "with. Read [SSH host keys](network.md#ssh-host-keys) before you add a type.",
     )
     ciphers: tuple[str, ...] = Field(
         (),
         description="Ciphers to offer, by their names in OpenSSH. The default depends on the "
-        "release that created the cluster; see [SSH algorithms](certificates.md#algorithms).",
+        "release that created the cluster; see [SSH algorithms](network.md#algorithms).",
     )
     macs: tuple[str, ...] = Field((), description="MACs to offer, like `ciphers`.")
     key_exchanges: tuple[str, ...] = Field(
@@ -570,7 +570,7 @@ class LogSection(Section):
     level: LogLevel = Field(
         "info",
         description="The lowest level that is logged. `info` includes the record of changes "
-        "(docs/audit.md), `warning` and `error` do not; `debug` shows what each node did with a "
+        "(docs/security.md), `warning` and `error` do not; `debug` shows what each node did with a "
         "request.",
     )
     format: LogFormat = Field(

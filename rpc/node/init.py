@@ -247,7 +247,7 @@ raft = "[::]:{port + 4}"
 tokens_file = "secrets/tokens"
 
 [push]
-# `git push origin HEAD:refs/land/main` puts the commits on top of main: docs/landing.md.
+# `git push origin HEAD:refs/land/main` puts the commits on top of main: docs/git.md.
 land_prefix = "refs/land"
 
 [workers]

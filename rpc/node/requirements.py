@@ -34,7 +34,7 @@ _IN_MEMORY = frozenset(("tmpfs", "ramfs"))
 _FEW_FOLDERS = frozenset(("ext2", "ext3"))
 _TO_ONE_MOUNT = (
     "stop the node, and put these folders on one mount. To use a larger disk, move the whole data "
-    'directory: "Move to a larger disk" in docs/disk-space.md'
+    'directory: "Move to a larger disk" in docs/sizing.md'
 )
 
 

@@ -25,7 +25,7 @@ from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 RESTORE_TLS = (
     "restore the node's TLS files; or copy the files of cluster.tls.ca_file and ca_key_file from "
     "another member, with their owner and mode, and run quorepo certificate renew. If no node has "
-    'them, create their folder and follow "Replace the CA" in docs/certificates.md'
+    'them, create their folder and follow "Replace the CA" in docs/network.md'
 )
 
 

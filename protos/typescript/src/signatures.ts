@@ -1,4 +1,4 @@
-// Checks the requests that nodes send to a receiver (docs/webhooks.md, docs/forge.md). Uses no network.
+// Checks the requests that nodes send to a receiver (docs/mirrors.md, docs/api.md). Uses no network.
 import { createHmac, timingSafeEqual } from "node:crypto";
 
 export interface SignedRequest {

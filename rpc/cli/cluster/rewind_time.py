@@ -21,7 +21,7 @@ def rewind_time(dry_run: bool, yes: bool, settings: Settings) -> None:
 
     Correct the clocks first. Changes that are dated in the future get the current time, which
     cannot be undone. Use an admin token from auth.tokens_file, because other tokens may appear
-    expired. See docs/clocks.md.
+    expired. See docs/troubleshooting.md#wrong-clocks.
 
     \b
     Example:

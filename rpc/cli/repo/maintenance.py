@@ -181,7 +181,7 @@ def _print_losses(plan: Erasure, unnamed: bool) -> None:
     if plan.has_tier:
         note("the tier keeps its files until: quorepo tier expire")
     if plan.has_backup:
-        note("the backup keeps a copy; see docs/leaked-secret.md")
+        note("the backup keeps a copy; see docs/security.md#remove-a-leaked-secret")
 
 
 def _print(change: PackChange, settings: Settings, path: str, done: str, nothing: str) -> None:

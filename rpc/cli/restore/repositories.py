@@ -203,7 +203,7 @@ def _advice_after_refusal(error: QuorepoError | errors.ApiError, cause: str) -> 
         return (
             f"limits.push_objects_max cannot exceed {PUSH_OBJECTS_MAX}, but a full restore has no "
             "such limit: run quorepo demo --restore-from URL, clone from it, and push in steps; "
-            'see "Restore repositories" in docs/restore.md'
+            'see "Restore repositories" in docs/backup.md'
         )
     if key := re.search(r"\blimits\.\w+", cause):
         return f"change {key[0]} on the nodes, restart them, and repeat the command"

@@ -1,4 +1,4 @@
-"""`client.webhooks`: servers that are notified of changes (docs/webhooks.md)."""
+"""`client.webhooks`: servers that are notified of changes (docs/mirrors.md)."""
 
 from collections.abc import Sequence
 

@@ -60,7 +60,7 @@ _group: Any = _Group  # type checkers go by each attribute's annotation
 
 
 class Client:
-    """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md."""
+    """A client of the gRPC API. Use as a context manager; may be shared. See docs/clients.md."""
 
     repositories: Repositories = _group()
     refs: Refs = _group()

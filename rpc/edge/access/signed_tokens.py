@@ -1,4 +1,4 @@
-"""Signed tokens (JWT): their claims, signatures and keys. docs/forge.md describes the claims.
+"""Signed tokens (JWT): their claims, signatures and keys. docs/api.md describes the claims.
 
 An issuer signs with its private key. The cluster signs its own tokens with the directory's secret
 key, and names their maker in them. It checks neither expiry nor revocation.

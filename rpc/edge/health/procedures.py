@@ -11,7 +11,7 @@ from quorepo.cluster.node_phase import NodePhase
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1.cluster_pb2 import GetStatusResponse, NodeStatus
 
-FULL_DISKS_GUIDE = '"All disks are full" in docs/disk-space.md'
+FULL_DISKS_GUIDE = '"All disks are full" in docs/sizing.md'
 
 
 def free_space(nodes: Sequence[str]) -> str:

@@ -36,7 +36,7 @@ from quorepo.storage.processes.logs import (
     set_logged_request,
 )
 
-log = logging.getLogger("quorepo.rpc.record")  # users filter by this name (docs/audit.md)
+log = logging.getLogger("quorepo.rpc.record")  # users filter by this name (docs/security.md)
 
 REFS_MAX = 10  # named in one line; the rest is counted
 _TEXT_CHARACTERS_MAX = 1000  # of a path or a ref name, which may be as long as a message

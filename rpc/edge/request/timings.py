@@ -9,7 +9,7 @@ from quorepo.rpc.edge.request.traces import Traces
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.processes.logs import request_text
 
-log = logging.getLogger("quorepo.rpc.slow")  # users filter by this name (docs/audit.md)
+log = logging.getLogger("quorepo.rpc.slow")  # users filter by this name (docs/security.md)
 
 _CLIENT_PHASES = ("client", "receive", "send")
 _LINES_PER_MINUTE_MAX = 60  # on an overloaded node every read is slow

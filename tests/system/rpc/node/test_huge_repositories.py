@@ -206,7 +206,7 @@ def test_eight_callers_of_a_huge_repository_use_little_memory_and_delay_no_other
     cached_mib = REF_CACHES_MIB if shape.refs else CACHE_BYTES_MAX // 2**20
     assert watch.total_mib <= ADDED_MIB_MAX + cached_mib
     assert {call: mib for call, mib in watch.added_mib.items() if mib > ADDED_MIB_MAX} == {}
-    if shape.refs:  # a fork is one log entry; docs/large-writes.md gives its time
+    if shape.refs:  # a fork is one log entry; docs/sizing.md gives its time
         del watch.waited_s["ForkRepository"]
     assert {call: s for call, s in watch.waited_s.items() if s > WAITED_CPU_S_MAX} == {}
     if not shape.is_hostile:

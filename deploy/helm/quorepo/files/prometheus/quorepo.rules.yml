@@ -228,7 +228,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "at the current rate, the disk of {{ $labels.instance }} will run out of space or inodes within four days"
-          action: "df, df -i and du on that node show what is growing; enlarge the disk, or see docs/disk-space.md"
+          action: "df, df -i and du on that node show what is growing; enlarge the disk, or see docs/sizing.md#what-takes-space"
       - alert: QuorepoStateOutgrowsDisk
         expr: 3 * sum without (group) (quorepo_state_bytes) > quorepo_disk_free_bytes
         for: 1h
