@@ -13,7 +13,11 @@ from quorepo.rpc.node.default_paths import DEFAULT_FOLDER
 
 @click.command("init")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default=DEFAULT_FOLDER)
-@click.option("--bootstrap", is_flag=True, help="Bootstrap a new cluster that other nodes join.")
+@click.option(
+    "--bootstrap",
+    is_flag=True,
+    help="Bootstrap a new cluster: from this node alone, or from several listed with --join.",
+)
 @click.option(
     "--bootstrap-expect",
     "expect",
@@ -38,6 +42,12 @@ from quorepo.rpc.node.default_paths import DEFAULT_FOLDER
     help="URL that leads clients to any node. The node's certificates include its host.",
 )
 @click.option(
+    "--backup-url",
+    metavar="URL",
+    help="Archive for the continuous backup. A new cluster gets a key, and a node that joins "
+    "needs a copy of it.",
+)
+@click.option(
     "--base-port",
     type=click.IntRange(1, 65532),
     default=7420,
@@ -53,6 +63,7 @@ def command(
     name: str | None,
     advertise: str | None,
     public_url: str | None,
+    backup_url: str | None,
     base_port: int,
     output: str,
 ) -> None:
@@ -66,13 +77,18 @@ def command(
 
     \b
     Examples:
-      quorepo init /var/lib/quorepo --bootstrap
+      quorepo init /var/lib/quorepo --bootstrap --backup-url s3://company-backups/git
       quorepo init /var/lib/quorepo --join git1.example.com:7423
-      quorepo init cluster --bootstrap-expect 3 --join n1:7423 --join n2:7423 --join n3:7423
+      quorepo init cluster --bootstrap --join n1:7423 --join n2:7423 --join n3:7423
     """
     require_linux()
     from quorepo.rpc.node.init import InitPlan, initialize
     from quorepo.storage.errors import ConfigError
+
+    # A single --join could as well name a member of an existing cluster, so it stays refused.
+    if bootstrap and expect is None and len(join) > 1:
+        bootstrap = False
+        expect = len(join)
 
     plan = InitPlan(
         bootstrap=bootstrap,
@@ -81,6 +97,7 @@ def command(
         name=name,
         advertise=advertise,
         public_url=public_url,
+        backup_url=backup_url,
         base_port=base_port,
     )
     try:

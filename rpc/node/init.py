@@ -16,13 +16,14 @@ import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.peer.authority import make_bootstrap_secret
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.disk.ownership import service_account
 from quorepo.storage.disk.presence import exists
-from quorepo.storage.errors import ConfigError
+from quorepo.storage.errors import ConfigError, InvalidArgument
 
 _LFS_TOML = """\
 # git-lfs logs in over SSH, but sends files over HTTPS. Set true if users reach only SSH; git-lfs
@@ -42,6 +43,7 @@ class InitPlan:
     advertise: str | None
     base_port: int
     public_url: str | None = None
+    backup_url: str | None = None
 
     @property
     def is_new_cluster(self) -> bool:
@@ -121,18 +123,26 @@ def _write_node(folder: Path, plan: InitPlan) -> Initialized:
             for path in (config, *files, *new_folders):
                 os.chown(path, owner, -1, follow_symlinks=False)
         undo.pop_all()
-    return Initialized(config, [config, *files], _next_steps(config, plan))
+    next_steps = [*_backup_steps(secrets_dir / "backup-key", plan), *_next_steps(config, plan)]
+    return Initialized(config, [config, *files], next_steps)
 
 
 def _check(plan: InitPlan) -> None:
     ways = plan.bootstrap + (plan.expect is not None) + (bool(plan.join) and plan.expect is None)
     if ways != 1:
         raise ConfigError(
-            "specify exactly one of --bootstrap, --bootstrap-expect N with --join for each of the "
-            "N, or --join alone",
+            "specify exactly one of --bootstrap alone, --bootstrap with a --join for each of "
+            "several founders, --bootstrap-expect N with a --join for each, or --join alone",
             unchanged=True,
             next_step="quorepo init --help",
         )
+    if plan.backup_url is not None:
+        try:  # before a URL with a password reaches a file that others can read
+            StoreUrl.parse(plan.backup_url)
+        except InvalidArgument as error:
+            raise ConfigError(
+                f"--backup-url: {error.message}", unchanged=True, next_step=error.next_step
+            ) from error
 
 
 def _secret_files(folder: Path, plan: InitPlan) -> dict[Path, bytes]:
@@ -146,6 +156,8 @@ def _secret_files(folder: Path, plan: InitPlan) -> dict[Path, bytes]:
     }
     if plan.expect is not None:
         files[folder / "bootstrap-secret"] = make_bootstrap_secret()
+    if plan.backup_url:
+        files[folder / "backup-key"] = f"{secrets.token_hex(32)}\n".encode()
     return files
 
 
@@ -200,6 +212,17 @@ public_url = {json.dumps(plan.public_url)}
 """
 
 
+def _backup_toml(plan: InitPlan) -> str:
+    if not plan.backup_url:
+        return "# This node has no backup. To add one, see docs/backup.md."
+    return f"""\
+[backup]
+# All nodes need the same URL and key. The store's credentials come from the environment.
+url = {json.dumps(plan.backup_url, ensure_ascii=False)}
+key_file = "secrets/backup-key"
+"""
+
+
 def _toml(plan: InitPlan) -> str:
     name = f'name = "{plan.name}"' if plan.name else '# name = "n1"  # default: the host name'
     names = f'names = ["{_public_host(plan.public_url)}"]\n' if plan.public_url else ""
@@ -246,6 +269,8 @@ raft = "[::]:{port + 4}"
 # Such a user may also have: ssh_keys = ["ssh-ed25519 …"]
 tokens_file = "secrets/tokens"
 
+{_backup_toml(plan).rstrip()}
+
 [push]
 # `git push origin HEAD:refs/land/main` puts the commits on top of main: docs/git.md.
 land_prefix = "refs/land"
@@ -270,6 +295,14 @@ def _serve_command(config: Path) -> str:
     return "quorepo serve" + (
         "" if str(config) == DEFAULT_CONFIG else f" --config {shlex.quote(str(config))}"
     )
+
+
+def _backup_steps(key: Path, plan: InitPlan) -> list[str]:
+    if not plan.backup_url:
+        return []
+    if plan.is_new_cluster:
+        return [f"keep a copy of {key} outside the cluster: without it, no backup can be restored"]
+    return [f"copy the cluster's backup key to {key} (mode 0600)"]
 
 
 def _next_steps(config: Path, plan: InitPlan) -> list[str]:

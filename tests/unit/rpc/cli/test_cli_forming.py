@@ -28,6 +28,7 @@ from quorepo.rpc.node.healthcheck import main as healthcheck
 from quorepo.storage.errors import ConfigError
 
 JOINS = ["--join", "n1:7423", "--join", "n2:7423", "--join", "n3:7423"]
+BACKUP = ["--backup-url", "s3://backups/git?region=eu-central-1"]
 
 
 def command(*arguments: str | Path) -> Result:
@@ -47,6 +48,8 @@ def modes(folder: Path) -> dict[str, int]:
             {"quorepo.toml", "admin-token", "tokens", "bootstrap-secret"},
         ),
         (["--join", "n1:7423"], {"quorepo.toml"}),
+        (["--bootstrap", *BACKUP], {"quorepo.toml", "admin-token", "tokens", "backup-key"}),
+        ([*JOINS, *BACKUP], {"quorepo.toml"}),
     ],
 )
 def test_init_writes_a_loadable_config_and_private_secret_files(
@@ -97,6 +100,10 @@ def test_init_with_public_url_writes_the_settings_that_the_manual_documents(tmp_
             for url in ("git", "http://git", "https://git:x", "https://[::1", 'https://g"t')
         ),
         (["--bootstrap", "--public-url", "https://ada:secret@git"], "takes no user"),
+        (["--bootstrap", "--bootstrap-expect", "3", *JOINS], "specify exactly one of"),
+        (BACKUP, "specify exactly one of"),
+        (["--bootstrap", "--backup-url", ""], "--backup-url: "),
+        (["--bootstrap", "--backup-url", "ftp://host/git"], "names no known store"),
     ],
 )
 def test_failed_init_leaves_no_files(tmp_path: Path, options: list[str], words: str) -> None:
@@ -104,6 +111,42 @@ def test_failed_init_leaves_no_files(tmp_path: Path, options: list[str], words: 
     assert result.exit_code == 2
     assert words in result.output
     assert not [p for p in (tmp_path / "node").rglob("*") if p.is_file()]
+
+
+@pytest.mark.parametrize(("options", "founders"), [(["--bootstrap"], 3), ([], None)])
+def test_init_counts_the_founders_only_if_told_to_bootstrap(tmp_path, options, founders):
+    assert command("init", tmp_path, *options, *JOINS).exit_code == 0
+    cluster = load_config(tmp_path / "quorepo.toml").cluster
+    assert cluster.bootstrap_expect == founders
+    assert not cluster.bootstrap
+
+
+def test_founding_init_makes_a_usable_backup_key_and_says_to_keep_a_copy(tmp_path):
+    output = command("init", tmp_path, "--bootstrap", *JOINS, *BACKUP).output
+    backup = load_config(tmp_path / "quorepo.toml").backup
+    assert backup.url == BACKUP[1]
+    backup.check_key()
+    assert f"keep a copy of {backup.key_file} outside the cluster" in output
+    assert backup.key_file.read_text().strip() not in output
+
+
+def test_init_never_overwrites_a_backup_key(tmp_path):
+    key = tmp_path / "secrets" / "backup-key"
+    key.parent.mkdir()
+    key.write_text("the cluster's key")
+    assert "backup-key' exists" in command("init", tmp_path, "--bootstrap", *BACKUP).output
+
+    joined = command("init", tmp_path, *JOINS, *BACKUP)
+    assert f"copy the cluster's backup key to {key}" in joined.output
+    assert load_config(tmp_path / "quorepo.toml").backup.key_file == key
+    assert key.read_text() == "the cluster's key"
+
+
+def test_init_neither_writes_nor_prints_a_password_in_the_backup_url(tmp_path):
+    result = command("init", tmp_path / "n", "--bootstrap", "--backup-url", "s3://id:hunter2@b/git")
+    assert result.exit_code == 2
+    assert "hunter2" not in result.output
+    assert not (tmp_path / "n").exists()
 
 
 def test_init_names_a_folder_that_it_cannot_write(tmp_path: Path) -> None:
