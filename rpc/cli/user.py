@@ -382,10 +382,14 @@ def _add_members(
     client: Client, group: str, names: tuple[str, ...], settings: Settings
 ) -> AccessChange:
     """Adds several members, and returns the last change: a node that has it has them all."""
-    from quorepo.errors import ApiError
+    from quorepo.errors import ApiError, NotFound
 
     for name in names:
-        client.users.get(name)
+        try:
+            client.users.get(name)
+        except NotFound as error:
+            if "defined_in" not in error.metadata:  # a user of the users file can join too
+                raise
     for done, name in enumerate(names):
         try:
             change = client.users.add_to_group(group, name)

@@ -226,14 +226,22 @@ def test_a_mistyped_member_leaves_the_group_unchanged(run, client, team):
 
 
 def test_a_refusal_says_that_a_user_is_only_in_the_users_file(run, team):
-    for line in (
-        "user group add @g {}",
-        "user group add @g {0} {0}",
-        f"access grant {{}} read {team}/",
-        "user key add {} alice.pub",
-    ):
+    for line in (f"access grant {{}} read {team}/", "user key add {} alice.pub"):
         assert "quorepo user add admin" in run(line.format("admin"), 1).stderr
         assert "'nobody' does not exist" in run(line.format("nobody"), 1).stderr
+
+
+@pytest.mark.parametrize("line", ["user group add @g {}", "user group add @g {0} {0}"])
+def test_user_of_the_users_file_joins_a_group_and_gains_no_credential_or_role(
+    api, run, client, team, line, monkeypatch
+):
+    monkeypatch.setitem(api.under_test.edge.base.users_file.users.roles, team, "read")
+    run(line.format(team))
+    user = client.users.get(team)
+    assert user.groups == ("@g",)
+    assert not user.tokens
+    assert f"{team} " not in run("access list /").stdout
+    assert "'nobody' does not exist" in run(line.format("nobody"), 1).stderr
 
 
 # Last, because the edge's clock does not go back.
