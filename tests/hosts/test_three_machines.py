@@ -14,7 +14,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support import node_logs
 from support.git import without_redirect_warning
-from support.nodes.manual_pages import REPEATED, chapter, is_as_shown, section, steps
+from support.nodes.manual_pages import (
+    GIT_FOR_EACH_NODE,
+    REPEATED,
+    chapter,
+    deployment_guide,
+    is_as_shown,
+    section,
+    steps,
+)
 from support.waiting import eventually
 
 from hosts.disks import Disk, needs_guest
@@ -27,7 +35,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000), needs_guest]
 
 # The laptop's clock is not slowed, so its commands wait longer than by default.
 TIMEOUT = f"--timeout {15 * SLOWER}s"
-ASKS_A_NODE = re.compile(r"quorepo (node (wait|replace)|cluster (health|check)|repo create)")
+ASKS_A_NODE = re.compile(
+    r"quorepo (node (wait|replace)|cluster (health|check)|repo create"
+    r"|user (group )?add|access rule set)"
+)
+CHECK = re.compile(r"laptop\$ quorepo cluster check [^`]*")
 # A fault or a busy host causes these warnings, and health repeats them for a slowed minute or more.
 ABOUT_LINKS = {"link_unstable", "link_slow", "next_failure"}
 
@@ -122,10 +134,11 @@ def new_site(folder):
 def deployed(tmp_path_factory):
     with new_site(tmp_path_factory.mktemp("machines")) as site:
         together(Machine.boot, site.machines)
-        for heading in (
-            "2. Configure", "3. Start the nodes", "4. Connect from the laptop", "5. Push and clone"
-        ):  # fmt: skip
-            site.follow(chapter("deployment.md", heading))
+        _, guide = deployment_guide().split("## 2. Configure")
+        # These machines share no folder, so they have no backup. The check has its own test.
+        guide = re.sub(r" --backup-url \S+|laptop\$ quorepo backup now\n…\n", "", guide)
+        site.follow(CHECK.sub("", guide))
+        site.laptop.run(GIT_FOR_EACH_NODE)
         yield site
 
 
@@ -144,7 +157,8 @@ def site(deployed):
 
 def test_cluster_check_from_the_deployment_guide_passes(deployed):
     options = f"--large-push 2MiB --max-outage {30 * SLOWER}s --url"
-    deployed.follow(chapter("deployment.md", "6. Check the cluster").replace("--url", options))
+    [check] = CHECK.findall(deployment_guide())
+    deployed.follow(f"```console\n{check.replace('--url', options)}```")
 
 
 def test_no_push_is_lost_when_the_leader_loses_power_and_boots_with_a_wrong_clock(site):

@@ -97,7 +97,7 @@ class User:
 
     def ask(self, connection):
         """Sends the query for the refs. Returns a function that waits for them, like `read`."""
-        token = (self._laptop.home / "prod/admin-token").read_text().strip()
+        token = (self._laptop.home / "prod/secrets/admin-token").read_text().strip()
         expected = self.acknowledged()
         connection.request(
             "GET",

@@ -3,15 +3,18 @@
 The machines differ from real ones in three ways. The scripts beside this file take the place of
 sshd and systemd. pip reaches no registry and finds the dependencies of the tests' environment
 installed. All machines share /opt/quorepo, so one installation serves them all, until
-`separate_installation`.
+`separate_installation`. They also share the backup's folder, /mnt/quorepo-backup.
 """
 
 import contextlib
+import importlib.metadata
+import os
 import shutil
 import stat
 import subprocess
 import sys
 import sysconfig
+import zipfile
 from pathlib import Path
 
 from support.git import WITH_A_HOME
@@ -20,6 +23,7 @@ from support.waiting import PATIENCE_S, eventually
 
 CHECKOUT = "/run/shared/checkout"
 HOME = "/var/root"
+SERVICE_UID = 742  # as in the deployment guide
 NODES = ["git1", "git2", "git3"]
 _HERE = Path(__file__).parent
 _ROOT = _HERE.parents[2]
@@ -31,7 +35,7 @@ _ENVIRONMENT = {
     "HOME": HOME,
     "PIP_CONFIG_FILE": "/run/shared/pip.conf",
     "PIP_NO_INDEX": "1",
-    "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this as the value of "build isolation"
+    "PIP_FIND_LINKS": "/run/shared/wheels",
 }
 
 
@@ -101,6 +105,10 @@ def _fill(shared, addresses):
     hosts = "".join(f"{address} {name}.example.com\n" for name, address in addresses.items())
     (shared / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
 
+    (shared / "archive").mkdir()
+    os.chown(shared / "archive", SERVICE_UID, -1)
+    _pack_setuptools(shared / "wheels")
+
     ignore = shutil.ignore_patterns("__pycache__")
     for name in ("quorepo", "cluster", "storage", "rpc", "deploy"):
         shutil.copytree(_ROOT / name, shared / "checkout" / name, symlinks=True, ignore=ignore)
@@ -114,6 +122,16 @@ def _fill(shared, addresses):
     installed = Path(sysconfig.get_path("purelib", "venv", {"base": shared / "installation"}))
     installed.mkdir(parents=True)
     (installed / "dependencies.pth").write_text("/run/shared/dependencies\n")
+
+
+def _pack_setuptools(folder):
+    """Makes a wheel of the tests' setuptools, which pip installs for each build."""
+    installed = importlib.metadata.distribution("setuptools")
+    folder.mkdir()
+    with zipfile.ZipFile(folder / f"setuptools-{installed.version}-py3-none-any.whl", "w") as wheel:
+        for file in installed.files:
+            if file.suffix != ".pyc":
+                wheel.write(file.locate(), file)
 
 
 def shell(machines, name, command, folder=HOME):

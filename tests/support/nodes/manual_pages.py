@@ -48,8 +48,23 @@ _BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 _COMMAND = re.compile(r"^(\w+)([#$]) ((?:.*\\\n)*.*)\n", re.MULTILINE)
 # These commands look at a state that takes a moment to come. A reader would repeat them too.
 REPEATED = re.compile(
-    r"quorepo (--context \w+ )?(status|cluster health)|cat \S+/tls/ca\.pem|/readyz"
+    r"quorepo (--context \w+ )?(status|cluster health|login)|cat \S+/tls/ca\.pem|/readyz"
 )
+
+# The reader waits "a few seconds".
+_WAIT = """laptop$ for node in git1 git2 git3; do \\
+    curl -fsSk -o /dev/null https://$node.example.com:7420/readyz || exit; done
+"""
+# The files that Alice was sent, and her project.
+_ALICE = """laptop$ mkdir alice && cp prod/ca.pem prod/alice-token alice && cd alice && \\
+    git init -q -b main hello && git -C hello commit -q --allow-empty -m "first commit"
+"""
+# `quorepo login` sets git up only for the cluster's name, but tests also push to chosen nodes.
+GIT_FOR_EACH_NODE = """
+git config --global 'http.https://*.example.com:7420.sslCAInfo' ~/prod/ca.pem
+git config --global 'credential.https://*.example.com:7420.helper' \\
+    '!f() { echo username=admin; echo "password=$(cat ~/prod/secrets/admin-token)"; }; f'
+"""
 
 
 class Step(NamedTuple):
@@ -74,6 +89,19 @@ def section(task):
     name, heading = SECTIONS[task]
     _, *parts = re.split(r"(?m)^##+ (.*)\n", page(name))
     return parts[parts.index(heading) + 1]
+
+
+def deployment_guide(until="Names and addresses"):
+    """Returns the deployment guide up to a heading, with what it asks of its readers in prose.
+
+    Alice gets her own home folder on the laptop. She uses the laptop's installation, because hers
+    needs the package index: test_login.py runs that line.
+    """
+    text, _ = page("deployment.md").split(f"\n## {until}\n")
+    fetch = "laptop$ ssh root@git1.example.com tar"
+    text = text.replace(fetch, _WAIT + fetch)
+    text = re.sub(r"alice\$ uv tool install .*\n", lambda _: _ALICE, text)
+    return text.replace("alice$ ", "laptop$ cd alice; HOME=$PWD; ")
 
 
 def blocks(text):

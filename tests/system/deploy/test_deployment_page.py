@@ -8,7 +8,6 @@ file's order. `pytest -s` prints the transcript and the failover times.
 import contextlib
 import json
 import shutil
-import tarfile
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +25,14 @@ from support.empty_machines import (
 )
 from support.empty_machines.networks import Dns, Network
 from support.empty_machines.site import GROUPS, URL, Site, balancer, silent
-from support.nodes.manual_pages import page, run_page, run_steps, section, steps
+from support.nodes.manual_pages import (
+    GIT_FOR_EACH_NODE,
+    deployment_guide,
+    run_page,
+    run_steps,
+    section,
+    steps,
+)
 from support.waiting import eventually
 
 from quorepo import __version__
@@ -37,9 +43,11 @@ pytestmark = pytest.mark.skipif(
     reason="needs root, namespaces and a Python that all can run",
 )
 
-BY_NAME = "quorepo --endpoint git.example.com --ca-file prod/ca.pem --token-file prod/admin-token"
+BY_NAME = (
+    "quorepo --endpoint git.example.com --ca-file prod/ca.pem --token-file prod/secrets/admin-token"
+)
 STATE = "/var/lib/quorepo"
-ARCHIVE, KEY = "file:///run/shared/archive", "/run/shared/key"
+ARCHIVE, KEY = "file:///mnt/quorepo-backup", "/run/shared/key"
 
 
 # ---- names and addresses
@@ -60,8 +68,8 @@ def six_steps(folder, network):
     with empty_machines(folder / "m", names) as machines:
         site = Site(machines)
         with Dns(site, network).serving() as zone:
-            guide, _rest = page("deployment.md").split("## Names and addresses")
-            run_page(machines, guide, GROUPS | {"all": names})
+            run_page(machines, deployment_guide(), GROUPS | {"all": names})
+            site.laptop(GIT_FOR_EACH_NODE)
             yield site, zone
 
 
@@ -74,6 +82,15 @@ def push_megabytes(site, host):
 def assert_clones(site, host):
     url = f"https://{host}.example.com:7420/team/hello"
     site.laptop(f"rm -rf copy; git clone {url} copy; cmp hello/large copy/large")
+
+
+def assert_protected_and_backed_up(site):
+    """Checks what the guide's first sentence promises."""
+    rewrite = f"git -C hello push --force {URL}/team/hello $(git -C hello commit-tree -m x main:)"
+    assert "prohibited by rule" in site.laptop(f"{rewrite}:refs/heads/main || true")
+
+    archive = f"--from {ARCHIVE} --key-file prod/secrets/backup-key"
+    assert "team/hello" in site.laptop(f"quorepo backup list {archive} --repositories")
 
 
 def wait_for_problems(site, *kinds):
@@ -97,6 +114,7 @@ def wait_for_problems(site, *kinds):
 )
 def test_the_guide_works_on_ordinary_hosts(tmp_path, network):
     with six_steps(tmp_path, network) as (site, _zone):
+        assert_protected_and_backed_up(site)
         push_megabytes(site, "git")
 
         # After a refusal, an old curl waits two minutes for the silent IPv6 address.
@@ -164,7 +182,8 @@ def deployed(tmp_path_factory):
     with empty_machines(tmp_path_factory.mktemp("guides") / "m", GROUPS["all"]) as machines:
         site = Site(machines)
         site.laptop("mkdir .ssh; ssh-keygen -t ed25519 -N '' -f .ssh/id_ed25519")
-        run_page(machines, page("deployment.md").partition("## Check a cluster")[0], GROUPS)
+        run_page(machines, deployment_guide("Check a cluster"), GROUPS)
+        site.laptop(GIT_FOR_EACH_NODE)
         for task in ("join", "probe", "metrics", "renew", "extend CA", "replace CA"):
             site.follow(task)
         site.laptop("rm .ssh/known_hosts")  # the guide has replaced the CA, and so the host keys
@@ -196,10 +215,12 @@ def test_guide_builds_a_working_cluster_from_empty_machines(deployed):
         assert "team/hello" in deployed.laptop(f"{BY_NAME} repo list")
     assert commit in deployed.laptop("git ls-remote https://git4.example.com:7420/team/hello")
 
-    with tarfile.open(machines.folder("laptop") / "root/prod/backup.tar.gz") as backup:
-        saved = {name.partition("/")[0] for name in backup.getnames()}
-    folder = machines.folder("git3") / "lib/quorepo"
-    assert saved == {path.name for path in folder.iterdir()} - {"data"}
+    # The laptop has what the archive lacks.
+    saved, folder = machines.folder("laptop") / "root/prod", machines.folder("git3") / "lib/quorepo"
+    assert {path.name for path in folder.iterdir()} == {"quorepo.toml", "secrets", "tls", "data"}
+    for path in (folder / "secrets").iterdir():
+        assert path.read_bytes() == (saved / "secrets" / path.name).read_bytes()
+    assert (folder / "tls/ca.key").read_bytes() == (saved / "ca.key").read_bytes()
     assert not list(machines.root.glob("git*/lib/quorepo/secrets/admin-token"))
 
 
@@ -293,7 +314,7 @@ def test_node_with_its_own_certificate_can_be_added_without_a_join_token(site):
 
 
 def test_a_failing_disk_is_exported_and_replaced(site):
-    site.on("git3", "systemctl stop quorepo; mount -t tmpfs none /mnt; mkdir /mnt/spare")
+    site.on("git3", "systemctl stop quorepo; mkdir /mnt/spare")
     site.on("git3", f"echo a test | runuser -u quorepo -- tee {STATE}/data/disk-error")
     site.follow("export")
     assert "first commit" in site.on("git3", "git --git-dir /mnt/spare/export/team/hello.git log")
@@ -355,16 +376,15 @@ def test_invalid_config_aborts_the_rolling_restart_before_any_node_stops(site):
 
 @pytest.fixture(scope="module")
 def stores(three_nodes):
-    """Restarts the nodes with a backup and a tier, in folders that all machines share."""
+    """Restarts the nodes with a tier, in a folder that all machines share."""
     site = three_nodes
-    site.on("git1", "install -d -o quorepo /run/shared/archive /run/shared/tier")
-    site.on("git1", f"openssl rand -hex 32 | install -o quorepo -m 0600 /dev/stdin {KEY}")
+    site.on("git1", "install -d -o quorepo /run/shared/tier")
+    site.on("git1", f"install -o quorepo -m 0600 {STATE}/secrets/backup-key {KEY}")
     for name in ("laptop", "ops"):
         site.on(name, f"useradd --system --uid $(stat -c %u {KEY}) quorepo")
-    backup = f'[backup]\nurl = "{ARCHIVE}"\nkey_file = "{KEY}"'
     tier = '[tier]\nurl = "file:///run/shared/tier"'
     for name in NODES:
-        site.on(name, f"echo '{backup}\n{tier}' >> {STATE}/quorepo.toml")
+        site.on(name, f"echo '{tier}' >> {STATE}/quorepo.toml")
     site.follow("restart")
 
 

@@ -264,6 +264,9 @@ def test_migration_check_script_passes_only_if_old_and_new_server_have_the_same_
 def test_first_push_works_with_sha1_or_sha256_as_git_default(run, server, path, page, default):
     commands = r"repo create team/hello.*|git init .*|git -C hello (?:commit|push) .*"
     block = "quorepo " + " &&\n".join(re.findall(commands, (ROOT / page).read_text("utf-8")))
+    if "git init" not in block:  # the reader brings a project
+        project = "git init -q -b main hello && git -C hello commit -q --allow-empty -m first"
+        block = f"{project} &&\n{block}"
     block = re.sub(r"push .*/team/hello", f"push {server.url(path)}", block)
     done = run(block.replace("team/hello", path), GIT_DEFAULT_HASH=default)
     assert "refs/heads/main" in refs_of(server.url(path)), done.stderr

@@ -22,7 +22,14 @@ from released.program import RELEASES, provide
 from support.api_projects import build_go, go_example, typescript_project
 from support.empty_machines import NODES, can_make_empty_machines, empty_machines, shell
 from support.empty_machines.site import GROUPS, URL, Site, balancer, silent
-from support.nodes.manual_pages import page, run_page, run_steps, section, steps
+from support.nodes.manual_pages import (
+    GIT_FOR_EACH_NODE,
+    deployment_guide,
+    run_page,
+    run_steps,
+    section,
+    steps,
+)
 from support.waiting import eventually
 
 pytestmark = [
@@ -43,7 +50,7 @@ COMMANDS = {
 }
 SETTINGS = """\
 export {QUOREPO_CA_FILE,NODE_EXTRA_CA_CERTS,SSL_CERT_FILE}=$HOME/prod/ca.pem GRPC_VERBOSITY=ERROR
-export QUOREPO_TOKEN=$(cat prod/admin-token)
+export QUOREPO_TOKEN=$(cat prod/secrets/admin-token)
 """
 
 
@@ -68,8 +75,8 @@ def site(request, programs, tmp_path_factory):
         variables = f"QUOREPO_NODE__STOP_DELAY_S=10 QUOREPO_WORKERS__FRONTS={request.param}"
         for name in NODES:
             site.on(name, f"echo {variables} > /run/quorepo.env")
-        guide = page("deployment.md").partition("## Check a cluster")[0]
-        run_page(machines, guide, GROUPS | {"all": names})
+        run_page(machines, deployment_guide("Check a cluster"), GROUPS | {"all": names})
+        site.laptop(GIT_FOR_EACH_NODE)
         site.follow("retransmit")
         with balancer(site):
             yield site

@@ -7,7 +7,7 @@ import re
 
 import pytest
 from support.empty_machines import can_make_empty_machines, empty_machines, run_shell
-from support.nodes.manual_pages import chapter, page, run_page
+from support.nodes.manual_pages import chapter, deployment_guide, run_page
 from support.pasting import block_with
 
 pytestmark = pytest.mark.skipif(
@@ -15,22 +15,13 @@ pytestmark = pytest.mark.skipif(
     reason="needs root, namespaces and a Python that all can run",
 )
 
-BACKUP = """
-install -D -m 0600 /dev/null /etc/quorepo/backup.env
-cd /var/lib/quorepo
-printf %064d 1 | install -o quorepo -m 0600 /dev/stdin secrets/backup-key
-printf '[backup]\\nurl = "file:///run/shared/archive"\\nkey_file = "secrets/backup-key"\\n' >> quorepo.toml
-"""  # noqa: E501
-
 
 def with_git1_alone(text):
     """The same commands for a first site of one node."""
     for pattern, replacement in (
-        (r"for node in git2 git3;", "for node in;"),
         (r"git1,? git2,? git3", "git1"),
         (r" --(join|endpoint) git[23]\S+", ""),
-        (r"--bootstrap-expect 3", "--bootstrap-expect 1"),
-        (r"next failure: .*", "…"),
+        (r"--bootstrap(?= )", "--bootstrap-expect 1"),
         (r"git3", "git1"),
     ):
         text = re.sub(pattern, replacement, text)
@@ -47,16 +38,12 @@ def test_guide_sets_up_a_second_site_fails_over_and_fails_back(tmp_path, count):
     nodes = ["git1", "git2", "git3"][:count]
     groups = {"nodes": nodes, "all": [*nodes, "laptop"]}
     fit = with_git1_alone if count == 1 else str
-    first_site = fit(page("deployment.md")).partition("## Add a user")[0]
-    configuring, _, starting = first_site.partition("## 3. Start the nodes")
     with empty_machines(tmp_path / "m", [*nodes, "far1", "laptop"]) as machines:
-        run_page(machines, configuring, groups)
-        for name in nodes:
-            run_shell(machines, name, BACKUP)
-        run_shell(machines, "git1", "install -d -m 0777 /run/shared/archive")
-        run_page(machines, starting, groups)
+        for name in nodes:  # a bucket would need credentials
+            run_shell(machines, name, "install -D -m 0600 /dev/null /etc/quorepo/backup.env")
+        run_page(machines, fit(deployment_guide()), groups)
         # The later steps need the admin token, and git1 with its data.
-        assert "No such file" in paste_again(machines, "laptop", "deployment.md", "--exclude", fit)
+        assert "exists" in paste_again(machines, "laptop", "deployment.md", "--exclude", fit)
         second_site = fit(chapter("recovery.md", "A second site"))
         returning, _, moving_back = second_site.partition("### Move back")
         run_page(machines, returning, groups)

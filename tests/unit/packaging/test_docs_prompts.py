@@ -37,3 +37,25 @@ def test_each_command_of_an_operating_guide_belongs_to_a_tested_task(name):
     if name in ELSEWHERE:
         text = text.replace(chapter(name, ELSEWHERE[name]), "")
     assert sorted(steps(text)) == sorted(steps(listed))
+
+
+def count_commands(line):
+    """A pipeline counts once, and so does a loop's body. Any other sequence counts singly."""
+    without_loop = re.sub(r"for .*?; do |; done", "", line.replace("\\\n", " "))
+    return len(re.split(r"&&|\|\||;|\$\(", without_loop))
+
+
+@pytest.mark.parametrize(
+    ("line", "count"),
+    [("(a && b)", 2), ("a; b $(c)", 3), ("for n in 1 2; do a | \\\n b || c; done", 2)],
+)
+def test_commands_in_a_sequence_count_singly(line, count):
+    assert count_commands(line) == count
+
+
+def test_first_day_takes_at_most_twenty_commands_and_no_restart():
+    numbered = re.findall(r"(?m)^## (\d\. .*)", page("deployment.md"))
+    day = [step for heading in numbered for step in steps(chapter("deployment.md", heading))]
+    assert any(step.where == "alice" and " push " in step.command for step in day)
+    assert not any("restart" in step.command for step in day)
+    assert sum(count_commands(step.command) for step in day) <= 20
