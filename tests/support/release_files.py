@@ -29,11 +29,8 @@ def run(*command, cwd):
     return done.stdout
 
 
-def make_dist(folder):
-    """Builds in a new repository with our tracked files as they are now, and then deletes it."""
-    if not shutil.which("helm", path=PATH):
-        pytest.skip("run `make kubernetes`")
-    checkout = folder / "checkout"
+def commit_tracked_files(checkout):
+    """Makes a new repository with our tracked files as they are now."""
     for name in run("git", "ls-files", "-z", cwd=ROOT).split("\0")[:-1]:
         if (ROOT / name).exists():
             (checkout / name).parent.mkdir(parents=True, exist_ok=True)
@@ -41,6 +38,14 @@ def make_dist(folder):
     git("init", cwd=checkout)
     git("add", "--force", ".", cwd=checkout)
     git("commit", "--quiet", "--message=release", cwd=checkout)
+
+
+def make_dist(folder):
+    """Builds in a new repository with our tracked files, and then deletes it."""
+    if not shutil.which("helm", path=PATH):
+        pytest.skip("run `make kubernetes`")
+    checkout = folder / "checkout"
+    commit_tracked_files(checkout)
     for name in UNTRACKED:
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).write_text("secret")

@@ -12,11 +12,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from support import release_files
 from support.demo import free_base_port
 from support.edge import free_ports
 from support.git import ENVIRONMENT
 from support.git_lfs import with_git_lfs
-from support.pasting import ROOT, shell_blocks
+from support.pasting import ROOT, block_with, shell_blocks
 from support.sso.provider import running_provider
 from support.waiting import PATIENCE_S, eventually, listens
 
@@ -148,6 +149,47 @@ def test_documented_login_works_with_plain_git(site, person):
     (person.home / "typist").write_text(f"#!/bin/sh\ncat {site.token}\n")
     person.run(f"cp {site.ca} quorepo-ca.pem; chmod +x typist")
     person.run(f"export GIT_ASKPASS=~/typist\n{trust}{clone}")
+
+
+@pytest.fixture(scope="module")
+def sources(tmp_path_factory):
+    """The installers, and a git URL and a wheel of quorepo. This needs the package index."""
+    folder, run = tmp_path_factory.mktemp("sources"), release_files.run
+    release_files.commit_tracked_files(folder / "checkout")
+    run(sys.executable, "-m", "venv", "tools", cwd=folder)
+    pip = folder / "tools/bin/pip"
+    run(pip, "install", "-c", ROOT / ".ci/tools-lock.txt", "uv", "pipx", "setuptools", cwd=folder)
+    run(pip, "wheel", "--no-deps", "--no-build-isolation", "./checkout", cwd=folder)
+    [wheel] = folder.glob("*.whl")
+    return {"tools": pip.parent, "git": f"git+file://{folder}/checkout", "wheel": str(wheel)}
+
+
+@pytest.mark.parametrize("source", ["git", "wheel"])
+@pytest.mark.parametrize("installer", ["uv tool install", "pipx install"])
+def test_command_installed_with_one_line_logs_in_and_pushes(
+    site, sources, tmp_path, installer, source
+):
+    line = block_with("docs/login.md", "uv tool install").strip()
+    assert line in block_with("docs/deployment.md", "uv tool install").replace(" --quiet", "")
+    line = line.replace("uv tool install", installer)
+    line = line.replace("3.14", "{}.{}".format(*sys.version_info))
+    line = re.sub(r"git\+\S+", sources[source], line)
+
+    person, programs = Person(tmp_path / "home"), tmp_path / "bin"
+    locks = f"{ROOT}/deploy/lock.txt {ROOT}/.ci/tools-lock.txt"
+    settings = f"""
+        export PATH={Path(sys.executable).parent}:$PATH UV_PYTHON_DOWNLOADS=never
+        export {{UV_TOOL_DIR,PIPX_HOME,PIPX_MAN_DIR}}={tmp_path}/tools
+        export {{UV_TOOL,PIPX}}_BIN_DIR={programs} {{UV,PIP}}_{{,BUILD_}}CONSTRAINT='{locks}'
+        export PIPX_DEFAULT_BACKEND=pip PIP_COMPILE=false
+    """
+    release_files.run("bash", "-ec", f"{settings}{sources['tools']}/{line}", cwd=tmp_path)
+
+    person.run(f"""
+        {programs}/quorepo login {site.url} --git --ca-file {site.ca} < {site.token}
+        grep -rq {tmp_path}/tools .config/quorepo/logins
+        git init -q -b main app && git -C app commit -q --allow-empty -m first
+        git -C app push {site.url}/team/app main:{installer.split()[0]}-{source}""")
 
 
 def test_a_refused_ca_or_token_saves_nothing(site, person):
