@@ -146,10 +146,14 @@ _BY_STATUS: dict[grpc.StatusCode, type[errors.QuorepoError]] = {
     grpc.StatusCode.UNAUTHENTICATED: errors.Unauthenticated,
     grpc.StatusCode.PERMISSION_DENIED: errors.PermissionDenied,
 }
+# When a write finds its stream closed, grpc.aio replaces the call's status by INTERNAL with this.
+_WRITE_FAILED = "Internal error from Core"
 
 
 def from_rpc_error(peer: PeerAddress, error: aio.AioRpcError) -> errors.QuorepoError:
     """Converts a failed gRPC call to `peer` into a QuorepoError. All calls are safe to retry."""
+    if error.details() == _WRITE_FAILED:
+        return errors.Unavailable(f"peer {peer}: unavailable: the connection closed during a write")
     kind = _BY_STATUS.get(error.code(), errors.Unavailable)
     return kind(f"peer {peer}: {error.code().name.lower()}: {error.details()}")
 

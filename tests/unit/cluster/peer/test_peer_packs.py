@@ -9,15 +9,17 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import grpc
 import pytest
 import pytest_asyncio
+from grpc import aio
 from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 
 from quorepo.cluster.packs import derived_files, pack_files, receiver, sender, transfers
 from quorepo.cluster.packs.durable_packs import PackLost
 from quorepo.cluster.packs.exchange import PackLimits
 from quorepo.cluster.packs.transfers import Progress
-from quorepo.cluster.peer.clients import PeerAddress
+from quorepo.cluster.peer.clients import PeerAddress, from_rpc_error
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.disk import growing_file
@@ -282,6 +284,16 @@ async def test_interrupted_fetch_resumes_at_its_offset_from_another_peer(lab: La
     total = len(LARGE.pack) + len(LARGE.index)
     # How much the first one wrote says nothing: buffers on the way may have taken all of it.
     assert 0 < copied_bytes(two, "fetch_out") < total - 1_000_000
+
+
+def test_write_to_a_closed_stream_is_reported_as_a_closed_connection() -> None:
+    """These are grpc.aio's words if a write notices a dead peer before the call's status does."""
+    failed = aio.AioRpcError(
+        grpc.StatusCode.INTERNAL, aio.Metadata(), aio.Metadata(), "Internal error from Core"
+    )
+    error = from_rpc_error(PeerAddress("n2", "n2:7423"), failed)
+    assert isinstance(error, Unavailable)
+    assert str(error) == "peer n2 at n2:7423: unavailable: the connection closed during a write"
 
 
 async def test_one_bad_source_does_not_spoil_a_fetch(lab: Lab) -> None:
