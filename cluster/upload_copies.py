@@ -38,6 +38,11 @@ _TAIL_BYTES = 32 * 1024 * 1024
 _POLL_S = 0.01
 _SILENT_S = 120.0  # an upload without news for this long has lost its edge
 _READ_BYTES = 1024 * 1024
+# A slower read of bytes that were just written has waited for a CPU. A stream would then delay the
+# other writes, so it pauses if no request waits for it yet.
+_IDLE_READ_S = 0.005
+_PAUSE_PER_DELAY = 20
+_PAUSE_S_MAX = 0.5
 _UPLOAD_NAME = re.compile(r"upload-(?:[0-9]+-)?[0-9a-f]{32}\.tmp")
 
 
@@ -173,6 +178,7 @@ class _Upload:
         self._identity: os.stat_result | None = None  # of the file, once a stream reads it
         self._readable = 0
         self._grew = asyncio.Event()
+        self._named: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def stream_to(self, replica: log_pb2.Replica, path: Path) -> None:
         """Opens the file immediately, because the edge renames it at the end."""
@@ -206,6 +212,7 @@ class _Upload:
         """Makes the streams, and all later copies, continue with the checked pack."""
         self.header.CopyFrom(header)
         self.copies.size_bytes = header.pack_bytes
+        self._named.set_result(None)
         self.offer(0)
 
     async def caught_up(self, deadline: float) -> None:
@@ -252,8 +259,12 @@ class _Upload:
                 await self._grew.wait()
                 continue
             size = min(self._readable - sent, _READ_BYTES)
+            due_at = time.monotonic() + _IDLE_READ_S
             batch = await self.files.read(os.pread, descriptor, size, sent)
+            pause_s = min(_PAUSE_S_MAX, _PAUSE_PER_DELAY * (time.monotonic() - due_at))
             if not batch:
                 raise Unavailable("the upload became shorter while it was read")
             yield batch
             sent += len(batch)
+            if self._is_pack and pause_s > 0:
+                await asyncio.wait([self._named], timeout=pause_s)

@@ -1,4 +1,4 @@
-"""Whom the upload of a large LFS file waits for: a majority with the leader, and nobody else."""
+"""A large LFS file waits only for a majority with the leader, and a pack yields busy CPUs."""
 
 import asyncio
 import collections
@@ -7,9 +7,10 @@ from types import SimpleNamespace
 import pytest
 from support.core_parts import proposal_driver
 
+from quorepo.cluster import upload_copies
 from quorepo.cluster.packs.copies import brief_cause
 from quorepo.cluster.upload_copies import UploadCopies
-from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import StorageFull, Unavailable
 
@@ -125,6 +126,29 @@ async def test_an_upload_is_refused_as_soon_as_no_majority_takes_it(peers: Peers
     peers.full = {"leader", "other"}
     with pytest.raises(Unavailable, match="leader: no room; other: no room"):
         await peers.tell(SIZE // 2)
+
+
+async def test_pack_stream_pauses_on_busy_cpus_until_the_push_waits_for_it(
+    peers: Peers, monkeypatch, tmp_path
+) -> None:
+    async def delayed_read(function, *arguments):
+        await asyncio.sleep(0.01)
+        return function(*arguments)
+
+    monkeypatch.setattr(peers, "read", delayed_read)
+    monkeypatch.setattr(upload_copies, "_PAUSE_PER_DELAY", 1e6)
+    monkeypatch.setattr(upload_copies, "_PAUSE_S_MAX", 1e6)
+    news = core_pb2.ReplicateUploadRequest(group=1, upload=peers.upload.name, readable_bytes=SIZE)
+    await peers.copies.replicate_upload(news)
+    await peers.until_taken("leader", MIB)
+    more = asyncio.create_task(peers.until_taken("leader", 2 * MIB))
+    assert not (await asyncio.wait([more], timeout=0.2))[0]
+    more.cancel()
+
+    header = peer_pb2.PackHeader(group=1, digest=bytes(32), pack_bytes=SIZE)
+    peers.upload.rename(GroupLayout(tmp_path, 1).quarantine_paths(header.digest)[0])
+    async with asyncio.timeout(60):
+        assert "leader" in await peers.copies.replicate_pack(header, 60)
 
 
 def test_copy_failure_is_shown_to_the_client_without_raw_grpc_text():
