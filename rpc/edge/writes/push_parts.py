@@ -10,12 +10,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from quorepo.cluster.state.path_answer import PathAnswer
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.rejections import Reverify
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.push_outcome import PushOutcome
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit, check_depth, in_order
-from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE, Proposal
 from quorepo.rpc.edge.writes.transactions import Transactions, TransactionSeries, refusal_reason
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.errors import (
@@ -121,6 +123,28 @@ class PushParts:
         return not self._entry_limit.fits(self._changes)
 
     # ---- the parts
+
+    async def early_refusals(
+        self, verified: Verified, reservation: Reservation, origin: Origin
+    ) -> dict[bytes, str]:
+        """Returns why rules and quotas refuse refs now; nothing for a push of several parts."""
+        changes = [self._changes[i] for i in self._outcome.open()]
+        proposal = Proposal(
+            origin.at(Step.TRANSACTION, 0),
+            reservation,
+            verified,
+            [changes[i] for i in in_order(changes)],
+            atomic=False,
+            push_options=self._push_options,
+            is_begun=False,
+            final_path="",
+            walks=None,
+            is_early=True,
+        )
+        if not self._decided and self._entry_limit.fits(changes):
+            with contextlib.suppress(Reverify):  # `commit` verifies the objects again
+                return dict((await self._transactions.gate.check(proposal)).refused)
+        return {}
 
     async def commit(
         self,

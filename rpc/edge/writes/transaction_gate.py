@@ -83,6 +83,8 @@ class Proposal:
     began_empty: bool = False  # the repository had no refs just before the request's first part
     head: bytes = b""  # the default branch that the request gives a new repository
     say: Callable[[str], None] | None = None  # tells a pusher what the write waits for
+    # Nothing is proposed on this check, so it leaves out callbacks and the search for LFS files.
+    is_early: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -181,7 +183,8 @@ class Gate:
             view = await self._view(proposal, terms)
             if await self.reads.results.of(proposal.origin, proposal.reservation.repository_id):
                 # This is a retry. Apply returns the stored result, and ignores these refusals.
-                return Verdict(changes, {change.name: REFUSED_BEFORE for change in changes})
+                ignored = () if proposal.is_early else changes
+                return Verdict(changes, {change.name: REFUSED_BEFORE for change in ignored})
 
             pinned, examined = _pin(proposal, terms, view)
             with Phase("rules"):
@@ -224,8 +227,9 @@ class Gate:
         # An import copies a history as it is, also if its source has lost files.
         is_import = bool(proposal.final_path)
         may_lack_files = is_import or proposal.verified.is_for_cache
-        uses_lfs = proposal.verified.needs_lfs_files or (
-            not may_lack_files and await self.lfs_checker.concerns(proposal.reservation)
+        uses_lfs = not proposal.is_early and (
+            proposal.verified.needs_lfs_files
+            or (not may_lack_files and await self.lfs_checker.concerns(proposal.reservation))
         )
 
         # All waiting comes first, so that the rights and rules are current when this returns.
@@ -234,7 +238,7 @@ class Gate:
         path = await self._present_path(proposal.reservation)
 
         resource = _authorize(ctx, proposal, path)
-        callbacks = callbacks_on(self.directory, resource.scopes)
+        callbacks = () if proposal.is_early else callbacks_on(self.directory, resource.scopes)
         rules = rules_for(
             self.directory,
             ctx.identity,

@@ -119,6 +119,22 @@ def test_pack_over_max_push_bytes_is_refused_and_not_kept(server, client, path):
     assert quarantined(server) == before
 
 
+@pytest.mark.parametrize("limit", ["max_file_bytes", "max_total_bytes"])
+def test_pack_that_a_rule_or_quota_refuses_is_not_replicated(server, client, path, news, limit):
+    client.rules.set(f"{path}/", "*", **{limit: MIB // 2})
+    replicated = len(server.core.replicated)
+    with stalled(server, f"{path}/app", random_push(6)[0]) as sending:
+        assert "prohibited by" in sending.finish().report()[1]
+    assert len(server.core.replicated) == replicated
+    eventually(lambda: any(one.abandoned for one in news), what="the copies end")
+
+
+def test_replicated_pack_counts_once_against_a_quota(server, client, path):
+    client.rules.set(f"{path}/", "*", max_total_bytes=3 * MIB, max_repositories=1)
+    body, accepted = random_push(2)
+    assert accepted in push(server, f"{path}/app", body).report()
+
+
 def test_streaming_pack_check_yields_to_a_job_waiting_for_memory(
     server, path, monkeypatch, tmp_path
 ):

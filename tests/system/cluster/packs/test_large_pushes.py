@@ -8,6 +8,8 @@ from support.git import WorkTree, clone, git, refs_of
 from support.large_pushes import MIB, pushing, random_push
 from support.waiting import eventually
 
+import quorepo
+
 pytestmark = pytest.mark.system
 
 
@@ -75,6 +77,24 @@ def test_the_peers_keep_nothing_of_a_failed_push(cluster, path, end):
 
     def kept():
         folders = [one.data_dir / "groups/1/quarantine" for one in cluster.nodes.values()]
+        return [name for one in folders for name in os.listdir(one) if "spare" not in name]
+
+    eventually(lambda: not kept(), what="empty quarantines")
+
+
+def test_the_peers_keep_nothing_of_a_push_that_a_rule_refuses(cluster, path):
+    node, *peers = roles(cluster)
+    folders = [cluster.nodes[peer].data_dir / "groups/1/quarantine" for peer in peers]
+    with pushing(cluster.url(node, path), random_push(0)[0]) as sending:
+        sending.finish()
+    with quorepo.Client([cluster.nodes[node].grpc], token=cluster.token) as client:
+        client.rules.set(path, "*", max_file_bytes=MIB // 2)
+
+    with pushing(cluster.url(node, path), random_push(12)[0]) as sending:
+        send_most(cluster, sending, *peers)
+        assert "prohibited by" in sending.finish().report()[1]
+
+    def kept():
         return [name for one in folders for name in os.listdir(one) if "spare" not in name]
 
     eventually(lambda: not kept(), what="empty quarantines")
