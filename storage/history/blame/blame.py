@@ -138,7 +138,7 @@ class BlamedLines(Struct, frozen=True):
     original_first_line: int
     original_path: bytes
     is_boundary: bool
-    previous: FileVersion | None = None  # the file before that commit, unless it was new
+    previous: FileVersion | None = None  # the file in that commit's parent, unless it was new
 
     @property
     def path_bytes(self) -> int:
@@ -153,6 +153,13 @@ class _Origin(NamedTuple):
     path: bytes
     mode: int
     blob: bytes
+
+
+class _Earlier(NamedTuple):
+    """The version of a file that a commit's parent has."""
+
+    parent: bytes
+    origin: _Origin  # in the commit that introduced it, which may be much older
 
 
 class BlameState(Struct):
@@ -314,7 +321,7 @@ class _Work:
         try:
             self._history.spend()
             sources = self._history.cached_or_computed(key, lambda: self._earlier(origin, parents))
-            for source in sources:
+            for _, source in sources:
                 if source.blob == origin.blob:
                     self.suspect(source, wanted)
                     return
@@ -324,13 +331,13 @@ class _Work:
                     self.suspect(source, [lines for lines in wanted if lines.count])
                     wanted = kept
             if origin.commit in self._ignored:
-                for source in sources:
+                for _, source in sources:
                     wanted = self._pass_similar(origin, source, wanted)
         except TooMuchWork:
             # The parents that have had their turn will take none of these lines the next time.
             self.suspect(origin, wanted)
             raise
-        previous = (sources[0].commit, sources[0].path) if sources else None
+        previous = (sources[0].parent, sources[0].origin.path) if sources else None
         of = origin.commit, origin.path, not parents, previous
         for lines in wanted:
             for own, line in enumerate(lines.lines, lines.start):
@@ -369,13 +376,12 @@ class _Work:
         self.suspect(source, passed)
         return [lines for lines in others if lines.count]
 
-    def _earlier(self, origin: _Origin, parents: tuple[bytes, ...]) -> list[_Origin]:
-        """Returns the versions that can take lines from `origin`, each in the commit that
-        introduced it."""
+    def _earlier(self, origin: _Origin, parents: tuple[bytes, ...]) -> list[_Earlier]:
+        """Returns the versions that can take lines from `origin`."""
         sources = self._sources(origin, parents)
         if sources and sources[0].blob != origin.blob:
             sources = list(filter(self._is_small, sources)) if self._is_small(origin) else []
-        return list(map(self.introduced, sources))
+        return [_Earlier(source.commit, self.introduced(source)) for source in sources]
 
     def _differences(self, old: bytes, new: bytes) -> list[Hunk]:
         return self._history.cached_or_computed(old + new, lambda: self._compared(old, new))

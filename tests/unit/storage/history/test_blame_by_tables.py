@@ -1,6 +1,7 @@
 """Blame by the table of changes of a pack, and in parts: the answer is git's all the same."""
 
 import random
+import re
 import tempfile
 from pathlib import Path
 from unittest import mock
@@ -48,6 +49,17 @@ def git_lines(stored: StoredHistory, commit: str, path: bytes) -> list[tuple[str
     return [(words[0].decode(), int(words[-2])) for words in found]
 
 
+def git_previous(stored: StoredHistory, commit: str, path: bytes) -> list[tuple[bytes, bytes]]:
+    """Each line's `previous` commit and path; both are empty if it has none."""
+    text = stored.git("blame", "--line-porcelain", commit, "--", path.decode())
+    return re.findall(rb"(?m)^(?:previous (\w+) (.*)\n)?filename ", text)
+
+
+def previous_of(parts: list[BlamedLines]) -> list[tuple[bytes, bytes]]:
+    found = [part.previous or (b"", b"") for part in parts for _ in range(part.line_count)]
+    return [(commit.hex().encode(), path) for commit, path in found]
+
+
 def lines_of(parts: list[BlamedLines]) -> list[tuple[str, int]]:
     return [
         (part.commit.hex(), part.original_first_line + number)
@@ -71,6 +83,7 @@ def test_random_files_are_blamed_as_git_blames_them(seed: int, object_format: st
                 oid = bytes.fromhex(commit)
                 found = blame(stored.history, oid, path, 1, count, 1 << 20)
                 assert lines_of(found) == git_lines(stored, commit, path)
+                assert previous_of(found) == git_previous(stored, commit, path)
 
 
 class Budget:
