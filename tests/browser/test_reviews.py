@@ -91,6 +91,40 @@ def test_prose_runs_from_right_to_left_and_the_code_around_it_does_not(visit, cl
                 assert edges == sorted(edges), (place, element.inner_html())
 
 
+def test_documents_and_messages_order_a_right_to_left_sentence_with_latin_words(
+    visit, cluster, tmp_path
+):
+    sentence, drawn = "ראשית התקינו Python ואחר כך הריצו make בתיקייה.", ".בmaחPyש"
+    message = f"{sentence}\n\n{sentence} <i>"
+    readme = "".join(f"{start}{sentence}\n\n" for start in ("# ", "", "- "))
+    readme += f'<div dir="rtl">\n\nZ {sentence}\n\n</div>\n'
+    work = WorkTree(tmp_path / "work")
+    work.commit(message, {"README.md": readme, "plain/README.txt": f"Title\n{sentence} <i>\n"})
+    work.git("tag", "--message", message, "v1")
+    work.git("push", cluster.url("n1", "team/sentences"), "main", "v1")
+
+    for place, selectors in {
+        "tree/main": [".document > :is(h1, p)", ".document li", ".latest .grow", "td.wide-only"],
+        "tree/main/plain": [".plain-document"],
+        "blame/main/README.md": [".blamed > a"],
+        "commits": [".subject"],
+        "commit/main": [".page-title", ".message"],
+        "tags": [".tag-message b", ".tag-message pre > :not(b)", ".ref-rows .clip > :last-child"],
+    }.items():
+        tab = visit(f"/team/sentences.git/{place}").tab
+        assert not tab.locator("main i").count()
+        for selector in selectors:
+            elements = tab.locator(selector).all()
+            assert elements, (place, selector)
+            for element in elements:
+                edges = element.evaluate(LEFT_EDGES, drawn)
+                assert edges == sorted(edges), (place, element.inner_html())
+
+    authors_direction = visit("/team/sentences.git/").tab.locator(".document [dir] p")
+    edges = authors_direction.evaluate(LEFT_EDGES, f"{drawn}Z")
+    assert edges == sorted(edges)
+
+
 def test_error_page_links_to_the_ref_log_whose_commit_links_work(visit):
     visitor = visit(f"/{HOSTILE}.git/commit/{'1' * 40}")
     visitor.inspect()

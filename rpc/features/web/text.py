@@ -8,7 +8,7 @@ from markupsafe import Markup, escape
 from quorepo.rpc.common.units import size_text
 from quorepo.rpc.features.web.changed_words import with_mark
 from quorepo.storage.markup.escaping import spelled_text
-from quorepo.storage.markup.right_to_left import isolate_file, isolate_phrases
+from quorepo.storage.markup.right_to_left import isolate_file, isolate_phrases, isolate_sentences
 
 _SHORT_ID = 8
 _AGES = (
@@ -44,6 +44,13 @@ def name(value: bytes | str) -> Markup:
     right-to-left text from reordering its components. It is not for attributes.
     """
     return Markup(isolate_phrases(str(escape(text(value)))))  # noqa: S704  it is escaped
+
+
+def prose(spelled: str) -> Markup:
+    """Renders the result of `text` or `lines` as HTML in which right-to-left sentences read as
+    written. It is not for attributes or titles.
+    """
+    return Markup(isolate_sentences(str(escape(spelled))))  # noqa: S704  it is escaped
 
 
 def found_line(before: str, match: str, after: str, path: bytes) -> Markup:
@@ -113,6 +120,7 @@ FILTERS = {
     "lines": lines,
     "field": field,
     "name": name,
+    "prose": prose,
     "found_line": found_line,
     "short": short,
     "hex": bytes.hex,
