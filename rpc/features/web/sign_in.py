@@ -69,7 +69,7 @@ class SignIn:
 
     async def sign_out(self, page: Page) -> web.Response:
         """Ends the session on all nodes. The browser loses its cookie even if that fails."""
-        response = page.redirect(page.urls.home())
+        response = page.redirect(page.urls.prefix + _next(page))
         if page.request.method != "POST":
             return response
         _refuse_other_sites(page)
@@ -99,6 +99,17 @@ class SignIn:
     async def _signed_in(self, page: Page, identity: Identity) -> web.Response:
         cookies = await self.cookies.sealed(identity)
         response = page.redirect(page.urls.prefix + _next(page))
+        try:
+            # The browser is about to forget its previous session, and could never end it later.
+            await self.cookies.sign_out(page.request.cookies)
+        except QuorepoError as error:  # signing in must work without a majority
+            page.identity = identity
+            problem = (
+                "this browser is signed in, but a copy of its previous cookie may still work "
+                f"({error.message}); if somebody could have one, revoke the previous token"
+            )
+            response = await _form(page, 200, problem)
+
         response.headers["Cache-Control"] = "no-store"
         # The browser knows best: a proxy may hide TLS, and a node may be opened beside its proxy.
         origin = page.request.headers.get("Origin", page.urls.base)
