@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from sqlite3 import Connection
 from typing import NamedTuple
 
+from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
 from quorepo.cluster.state.lookups.undo import changes_before
 from quorepo.cluster.state.machine.actor_labels import label_at
 from quorepo.rpc.config.git_settings import is_hidden
@@ -30,6 +31,7 @@ class LoggedChange(NamedTuple):
     actor: str
     log_index: int
     actor_label: str = ""
+    incarnation: int = 0  # with `counter`, the change's revision
 
     @property
     def start(self) -> Start:
@@ -50,6 +52,7 @@ def logged_changes(
     No `names` means all refs. A page can be short or empty although another page follows.
     """
     found: list[LoggedChange] = []
+    timelines = timeline_starts(connection)
     with contextlib.closing(changes_before(connection, view.repository_id, *start)) as rows:
         for scanned, row in enumerate(LoggedChange(*values) for values in rows):
             is_wanted = not names or row.name in names
@@ -58,7 +61,8 @@ def logged_changes(
                 return found, row.start
             if is_shown:
                 label = label_at(connection, row.log_index, row.actor)
-                found.append(row._replace(actor_label=label))
+                incarnation = timeline_of_entry(timelines, row.log_index)
+                found.append(row._replace(actor_label=label, incarnation=incarnation))
     return found, None
 
 

@@ -162,6 +162,11 @@ class ComparedHeads:
         """Returns the repository that a head names, as the visitor sees it, and the revision."""
         if (found := _ELSEWHERE.fullmatch(name)) is None:
             return page.view, name
+        if found[2].startswith(b"//"):
+            raise InvalidArgument(
+                "a comparison takes a fork's path, not its URL",
+                next_step="write the head as FORK:BRANCH, such as team/app:main",
+            )
 
         path = normalize_path(found[1].decode("utf-8", "surrogateescape"))
         present = await self.guard.authorize_fetch(path)

@@ -31,6 +31,7 @@ _TITLES = {
     504: "The request timed out",
 }
 _PAGES_OF_PATHS = ("tree", "blob", "blame", "raw")
+_FORK_HINT = ". In a comparison, only Head can name a fork, as FORK:BRANCH"
 
 _Links = list[tuple[str, str]]  # labels and URLs
 
@@ -85,7 +86,8 @@ def _advice(page: Page, error: QuorepoError) -> tuple[str, _Links]:
         case RepositoryNotFound():
             return "check the spelling. If the repository is private, ask its admin for access", []
         case NotFound() if page.opened:
-            return _advice_on_missing(page.opened, error)
+            step, links = _advice_on_missing(page.opened, error)
+            return step + _FORK_HINT * (page.opened.name == "compare"), links
         case NotFound():
             path, is_repository, _ = target.partition("?")[0].partition(".git/")
             front = "Open the repository", f"{urls.prefix}{path}.git/"

@@ -116,6 +116,11 @@ class RepositoryPage(Page):
         """The URL for git over HTTP."""
         return f"{self.urls.base}/{quote(self.path)}.git"
 
+    @property
+    def may_push(self) -> bool:
+        """Whether the visitor may write, and the repository is not read-only."""
+        return self.may_write and not self.view.row.read_only
+
     def url(self, /, *parts: str | bytes, **query: Value) -> str:
         """Returns the URL of another page of this repository."""
         return self.urls.repository(self.path, *parts, **query)

@@ -60,7 +60,8 @@ class SignIn:
             self.refused_logins.report_error("http", page.request.remote or "", "", error)
             problem = (
                 f"the sign-in was refused: {error.message}. Check that you copied the whole token, "
-                "and get a new one if it has expired or was revoked"
+                "and get a new one if it has expired or was revoked. If that fails too, ask an "
+                "admin whether your user is disabled"
             )
             return await _form(page, 403, problem)  # a 401 would open the browser's dialog
         except Rejected as error:

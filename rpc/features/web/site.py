@@ -404,6 +404,8 @@ class Site:
         found = [one for one in links if await self._list.leads_to_repository(identity, one.path)]
         if not found:
             missing = next((one.path for one in links if one.rest or not path), path)
+            if identity.user and missing.startswith("-/"):
+                raise NotFound("there is no such page")
             raise RepositoryNotFound(missing) if identity.user else no_credential()
         link, *others = found
         if others:

@@ -1,6 +1,7 @@
 """Error pages, ended sessions and the ref log lead somewhere."""
 
 import re
+from urllib.parse import urlencode
 
 import pytest
 from support.access import add_user, create, revoke_token
@@ -139,3 +140,69 @@ def test_ref_log_finds_tags_and_links_only_to_objects_that_exist(
     shown = admin.get(f"/{path}.git/ref-log?ref=gone")
     assert f"was {dropped} pruned" in shown.words()
     assert not [link for link in shown.links() if dropped in link]
+
+
+def test_refused_sign_in_mentions_that_a_user_can_be_disabled(api, outsider):
+    user = add_user(api)
+    outsider.sign_in(user.token)
+    revoke_token(api, user)
+    assert "whether your user is disabled" in outsider.get("/-/sign-in").words()
+    refused = Browser(outsider.address).post("/-/sign-in", token="unknown")
+    assert "whether your user is disabled" in refused.words()
+
+
+def test_staying_signed_out_stays_on_the_page(api, outsider):
+    user = add_user(api)
+    outsider.sign_in(user.token)
+    revoke_token(api, user)
+    action = re.search('action="([^"]*)">Your session', outsider.get("/?q=app").text)[1]
+    assert outsider.post(action).headers["Location"] == "/?q=app"
+    assert outsider.post("/-/sign-out?next=//example.com").headers["Location"] == "/"
+
+
+def test_unknown_site_page_is_not_called_a_repository(admin):
+    shown = admin.get("/-/login")
+    assert (shown.status, "there is no such page" in shown.words()) == (404, True)
+
+
+def test_empty_repository_offers_a_push_only_to_those_who_can_push(
+    api, client, admin, outsider, path
+):
+    def advising(browser):
+        tabs = ("", "commits", "branches", "tags", "search")
+        pages = [browser.get(f"/{path}.git/{tab}").words() for tab in tabs]
+        return sum(bool(re.search("git push|how to push", words)) for words in pages)
+
+    create(api, path)
+    reader = outsider.sign_in(add_user(api, "read", path).token)
+    assert (advising(admin), advising(reader)) == (5, 0)
+    client.repositories.update(path, read_only=True)
+    assert advising(admin) == 0
+    assert "It is read-only" in admin.get(f"/{path}.git/").words()
+
+
+def test_ref_log_shows_the_revisions_that_a_restore_takes(api, client, admin, work, path):
+    for message in ("one", "two"):
+        work.commit(message)
+        work.git("push", api.under_test.url(path), "main")
+
+    shown = admin.get(f"/{path}.git/ref-log").words()
+    logged = [str(change.revision) for change in client.refs.log(path)]
+    assert re.findall(r"· revision (\S+)", shown) == logged
+    assert "quorepo ref restore" in shown
+    for name in ("mai", "origin/main"):
+        assert "needs a whole name" in admin.get(f"/{path}.git/ref-log?ref={name}").words()
+
+
+def test_comparison_says_how_to_name_a_fork(api, admin, work, path):
+    work.commit("one")
+    work.git("push", api.under_test.url(path), "main")
+    url = f"http://git.example.com/{path}.git"
+    for base, head, advice in [
+        (f"{path}:main", "main", "only Head can name a fork"),
+        ("main", path, "as FORK:BRANCH"),
+        ("main", url, "not its URL"),
+        ("main", f"{url}:main", "not its URL"),
+    ]:
+        sent = admin.get(f"/{path}.git/compare?{urlencode({'base': base, 'head': head})}")
+        assert advice in admin.get(sent.headers["Location"]).words(), (base, head)

@@ -3,7 +3,6 @@
 import dataclasses
 from sqlite3 import Connection
 
-from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
@@ -84,15 +83,13 @@ class RefLog:
             if cut := repository_cut(connection, view.repository_id):
                 page.cut_time.FromMilliseconds(cut.time_ms)
 
-            timelines = timeline_starts(connection)
             changes, following = logged_changes(connection, view, start, size, names, hidden)
             for change in changes:
-                incarnation = timeline_of_entry(timelines, change.log_index)
                 page.entries.add(
                     name=change.name,
                     old_oid=(change.old or b"").hex(),
                     new_oid=(change.new or b"").hex(),
-                    revision=Revision(incarnation=incarnation, counter=change.counter),
+                    revision=Revision(incarnation=change.incarnation, counter=change.counter),
                     time=timestamp(change.time_ms),
                     actor=change.actor,
                     actor_label=change.actor_label,
