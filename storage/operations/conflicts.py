@@ -46,6 +46,7 @@ class Conflict:
     text: bytes = b""
     no_text: NoText | None = None
     other_path: bytes = b""  # for a new file in a moved folder: the other of its two places
+    deleted_path: bytes = b""  # the old path of a file that one side renamed, and the other deleted
 
 
 class Texts(Struct):

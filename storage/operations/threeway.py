@@ -180,6 +180,7 @@ class _Merge:
         self._before: dict[bytes, Entry | None] = {}  # what ours has
         self._old_paths: dict[tuple[bytes, int], bytes] = {}  # by new path and the unmoved side
         self._refused: set[bytes] = set()
+        self._deleted_paths: dict[bytes, bytes] = {}  # by the path that the other side moved it to
         self._alternatives: set[bytes] = set()  # where a side's new file of a moved folder can go
         self._moved_alike: dict[tuple[int, int], bool] = {}
         self._results: dict[bytes, Entry | None] = {}
@@ -364,6 +365,7 @@ class _Merge:
             self._refused |= {path, *targets}  # moved to two places
         else:  # moved and deleted: git reports the new path alone
             self._refused |= targets
+            self._deleted_paths |= dict.fromkeys(targets, path)
             self._paths[targets.pop()][_ANCESTOR] = self._paths[path][_ANCESTOR]
 
     def _is_moved_alike(self, mine: Move | None, others: Move | None) -> bool:
@@ -479,7 +481,8 @@ class _Merge:
         """Records a conflict at `path`. A merge of merge bases puts `instead` there."""
         sides = self._paths.get(path, [None] * 3)
         blobs = tuple(None if side is None else side[1] for side in sides)
-        self.conflicts[path] = Conflict(path, blobs, kind)
+        deleted_path = self._deleted_paths.get(path, b"")
+        self.conflicts[path] = Conflict(path, blobs, kind, deleted_path=deleted_path)
         self._results[path] = instead
 
     def _unlike_all(self, mode: int = _FILE | 0o644) -> Entry:

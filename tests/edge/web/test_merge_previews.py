@@ -47,6 +47,9 @@ def _build(work: WorkTree) -> None:
 
     folder = branch("folder", root, {"dir/a": STEPS, "dir/b": "b\n"})
     branch("adds", folder, {"dir/new.txt": "new\n"})
+    work.git("checkout", "-B", "deletes", folder)
+    work.git("rm", "dir/a")
+    work.commit("delete")
     work.git("checkout", "folder")
     work.git("mv", "dir", "pkg")
     work.commit("move the folder", {"README": "Moved\n"})
@@ -167,6 +170,13 @@ def test_preview_warns_of_files_in_moved_folders_case_collisions_and_breaking_cl
     assert re.search("before you merge: .*'readme'", words(site.get("main...two-cases")))
     assert "would break every clone" in words(site.get("main...no-clones"))
     assert "before you merge" not in words(site.get("main...plain"))
+
+
+def test_conflict_of_a_rename_and_a_deletion_names_both_paths(site):
+    for compared in ("folder...deletes", "deletes...folder"):
+        shown = site.get(compared)
+        assert "pkg/a renamed from dir/a on one side, and deleted on the other" in words(shown)
+        assert '<span class="badge bad">conflict' in shown.text
 
 
 def test_next_page_of_a_preview_warns_that_files_may_be_missing_if_the_merge_times_out(
