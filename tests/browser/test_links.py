@@ -23,6 +23,7 @@ def base_url(chromium, tmp_path_factory):
     folder = tmp_path_factory.mktemp("links")
     work = WorkTree(folder / "work")
     lines = [f"line {number} {'wide ' * 40}\n" for number in range(1, 301)]
+    lines[29] = f"{'wide ' * 400}needle\n"
     work.commit("Start", dict.fromkeys(NAMES, "") | {"a.txt": "".join(lines)})
     lines[200::2] = ["changed\n"] * 50
     work.commit("Change", {"a.txt": "".join(["new\n"] * 80 + lines)})
@@ -84,9 +85,38 @@ def test_linked_blame_line_shows_its_commit_and_links_to_its_previous_version(ar
 
     tab.goto(f"{visitor.base_url}{ROOT}/blame/main/a.txt?lines=281")
     expect(tab.locator("#L281 > a")).to_be_focused()
-    tab.keyboard.press("Shift+Tab")
+    tab.keyboard.press("Tab")
+    expect(tab.locator("div:has(> .numbered > #L281) > .blamed > a").first).to_be_focused()
+    tab.keyboard.press("Tab")
     tab.keyboard.press("Enter")
     expect_marks(tab, 201, 201)
+
+
+def test_focus_in_a_blame_never_hides_behind_the_bar_of_marked_lines(arrive):
+    tab = arrive("blame/main/a.txt?lines=281-380").tab
+    expect(tab.locator("#L281 > a")).to_be_focused()
+    for _ in range(60):
+        tab.keyboard.press("Tab")
+        focus, bar = (tab.locator(one).bounding_box() for one in (":focus", ".marks-bar"))
+        assert focus["y"] + focus["height"] <= bar["y"]
+
+
+def test_search_hit_late_in_a_line_opens_with_its_match_on_the_screen(arrive):
+    tab = arrive("search?q=needle").tab
+    tab.set_viewport_size(PHONE)
+    with tab.expect_navigation():
+        tab.locator(".matches tr").click()
+    expect(tab.locator(".marked mark")).to_be_in_viewport(ratio=0.9)
+
+
+def test_on_a_phone_no_field_makes_it_zoom_and_the_history_links_to_the_files(arrive):
+    visitor = arrive("search")
+    tab = visitor.tab
+    tab.set_viewport_size(PHONE)
+    for field in tab.locator("input.mono").all():
+        expect(field).to_have_css("font-size", "16px")
+    visitor.follow("History")
+    expect(tab.get_by_role("link", name="Browse the files")).to_have_count(2)
 
 
 def test_a_menu_closes_when_the_reader_leaves_it(arrive):

@@ -8,6 +8,8 @@ import itertools
 import re
 import unicodedata
 
+from quorepo.storage.markup.escaping import token_html
+
 _BLOCK_LENGTH_MAX = 20_000  # of the HTML of both sides; comparing them may take quadratic time
 _PAGE_LENGTH_MAX = 200_000
 _BLOCK_COST = 200  # in characters, for calling libgit2
@@ -89,6 +91,19 @@ def with_mark(html: str, start: int, end: int) -> str:
     escaped text, but not its tags.
     """
     return _with_marks(_TEXT_OR_TAG.findall(html), [(start, end)] if start < end else [])
+
+
+def with_marked_match(html: str, match: str, mark_id: str) -> str:
+    """Highlights the first occurrence of the text `match` in a line of HTML, as the target of the
+    fragment `mark_id`.
+    """
+    text = "".join(text for text, _ in _TEXT_OR_TAG.findall(html))
+
+    # A match must not begin within an entity, or within the mark of an invisible character.
+    for found in re.finditer(rf"({re.escape(token_html(match))})|&#?\w+;|{_UNSEEN}", text):
+        if found[1]:
+            return with_mark(html, *found.span()).replace("<mark>", f'<mark id="{mark_id}">', 1)
+    return html
 
 
 def _is_by_chance(gap: list[str]) -> bool:

@@ -127,7 +127,7 @@ class FilePages:
 
         text = await self._start(location, marks) if is_file else Text()
         if not text.has_blame:  # the file's page says why
-            return page.redirect(marks.url(location, "blob"))
+            return page.redirect(marks.url(location, "blob", no_blame="1"))
 
         code = await self._part(location, text, marks)
         listed = await self.history.read(

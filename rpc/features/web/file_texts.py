@@ -19,6 +19,7 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
+from quorepo.rpc.features.web.changed_words import with_marked_match
 from quorepo.rpc.features.web.diff_rows import Colours, excerpts_of
 from quorepo.rpc.features.web.line_marks import LineSelection
 from quorepo.rpc.features.web.locations import LINK_MODE, TreeLocation
@@ -43,6 +44,7 @@ _READ_BYTES_MAX = 8 * 1024 * 1024
 _SHOWN_BYTES_MAX = 512 * 1024
 _SHOWN_LINES_MAX = 20_000
 _LINE_LENGTH_MAX = 5000
+_MATCH_LENGTH_MAX = 100
 _PART_STEP = 1000  # a later part begins at a multiple, so that nearby marks share its cached HTML
 _LINES_BEFORE = 15  # a marked line; even the longest ones leave space for it on the page
 _CPU_S = 1.5
@@ -113,12 +115,17 @@ class Code:
         """Renders the file's lines `numbers` as HTML with line numbers, and highlights those
         selected by `marks`. A template would take ten times as long.
 
-        The first marked line gets the focus, so a URL without a fragment scrolls there too.
+        The first marked line gets the focus, so a URL without a fragment scrolls there too. In that
+        line, it also highlights a search's `?match=`.
         """
         marked, mark = marks.lines, ' class="marked"'
         focused = marked[0] if marked else 0
         links = marks.number_links(numbers)
         lines = self.lines[numbers.start - self.first_line : numbers.stop - self.first_line]
+        if focused in numbers and (match := marks.page.param("match")[:_MATCH_LENGTH_MAX]):
+            place = focused - numbers.start
+            lines[place] = with_marked_match(lines[place], match, f"L{focused}-match")
+
         rows = [
             f'<div id="L{number}"{mark if number in marked else ""}>'
             f'<a href="{link.replace("&", "&amp;")}" tabindex="-1"'

@@ -12,7 +12,7 @@ from quorepo.rpc.features.web.locations import TreeLocation
 from quorepo.rpc.features.web.page import Page
 from quorepo.rpc.features.web.urls import query_of
 
-_LINES = re.compile(r"#?L?([1-9][0-9]{0,8})(?: *- *L?([1-9][0-9]{0,8}))?", re.IGNORECASE)
+_LINES = re.compile(r"#?L?([1-9][0-9]{0,8})(?: *[-\u2013] *L?([1-9][0-9]{0,8}))?", re.IGNORECASE)
 # Each line's link repeats these, so their values must not come from the URL.
 _OPTIONS = {"blob": {"plain": "1", "text": "1", "lfs": "false"}, "blame": {"ignore_revs": "0"}}
 

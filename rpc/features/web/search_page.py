@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import re
 from typing import Any, NamedTuple
 
 from aiohttp import web
@@ -26,6 +27,7 @@ _FOUND_MAX = 200
 _WORDS_MAX = 16
 _LINE_MAX = 10**9
 _SHOWN_LENGTH = 120  # before a match, and after it
+_PHONE_COLUMNS = 30  # of code, that the narrowest screen shows without scrolling
 
 
 class _Hit(NamedTuple):
@@ -35,6 +37,12 @@ class _Hit(NamedTuple):
     before: str
     match: str
     after: str
+
+    @property
+    def late_match(self) -> bytes:
+        """The start of the match, if a file's page may have to scroll sideways to it."""
+        is_late = len((self.before + self.match).expandtabs(4)) > _PHONE_COLUMNS
+        return self.match[:_PHONE_COLUMNS].encode(errors="surrogateescape") if is_late else b""
 
 
 class _File(NamedTuple):
@@ -94,7 +102,8 @@ class SearchPage:
         if (pinned := page.param_bytes("at")) and pinned != tip.hex().encode():
             commit = await self._pinned_commit(page, pinned)
 
-        folder = normal_path(page.param_bytes("path").strip().strip(b"/"))
+        names = page.param_bytes("path").strip().strip(b"/").split(b"/")
+        folder = normal_path(b"/".join(name for name in names if name != b"."))
         tree = await self.history.read(
             view, lambda history: _root_with(history, commit, folder, rev), small=True
         )
@@ -154,7 +163,7 @@ class SearchPage:
         )
 
     async def _names(self, page: RepositoryPage, tree: bytes, folder: bytes) -> Page[_File]:
-        words = page.param_bytes("q").split()
+        words = [re.sub(rb"^\.?/(?=.)", b"", word) for word in page.param_bytes("q").split()]
         if len(words) > _WORDS_MAX:
             raise InvalidArgument(f"a file name search accepts at most {_WORDS_MAX} words")
         query = NamedFiles(tree, folder, words, _FOUND_MAX, page.param_bytes("after"))

@@ -144,7 +144,7 @@ class Reader:
         origins = re.findall(
             r"(?ms)^(\w{40}) (\d+) .*?^(?:previous (\w+) ([^\n]*)\n)?filename ([^\n]*)", by_git
         )
-        for hunk in page.split('<div class="blamed">')[1:]:
+        for hunk in page.split('<div class="numbered">')[1:]:
             numbers = [int(number) for number in re.findall(r'id="L(\d+)"', hunk)]
             assert {origins[number - 1][0] for number in numbers} == {
                 re.search(r"/commit/(\w+)", hunk)[1]
@@ -163,7 +163,7 @@ class Reader:
         [(start, count)] = [hunk[:2] for hunk in hunks if 0 <= line - hunk[2] < hunk[3]]
 
         there = Place.of(self.get(link).headers["Location"])
-        assert (there.path, self.lines_of(there)) == (old.partition(":")[2], self.git("show", old))
+        assert f"{there.revision}:{there.path}" == old
         assert there.marked == (list(range(start, start + count)) or [max(1, start)])
         assert ("added" in there.query) == (count == 0)
         self.checked["replaced" if count else "added"] += 1

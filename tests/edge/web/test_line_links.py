@@ -1,7 +1,7 @@
 """Marked lines, the parts of large files, and a search's pages and hits."""
 
 import re
-from urllib.parse import urljoin
+from urllib.parse import quote, urljoin
 
 import pytest
 from support.edge import TOKEN
@@ -28,6 +28,7 @@ FILES = {
     "a.txt": "".join(f"row {number}\n" for number in range(1, 10)),
     "late.txt": "é" * 3000 + " Größe 1234 after\r\n",
     ".gitattributes": "logo.png filter=lfs\nnotes.txt filter=lfs\n",
+    "signs.html": "<p>" + "&<> " * 20 + "amp <script></p>\n",
     "logo.png": pointer(PICTURE),
     "notes.txt": pointer(NOTES),
     "docs/[id].md": "",
@@ -70,6 +71,14 @@ def test_lines_parameter_highlights_a_line_or_range_in_blob_and_blame(get, lines
         assert list(marked(get(f"{route}/main/a.txt?lines={lines}"))) == expected
 
 
+def test_bar_names_only_lines_that_exist_and_its_range_can_be_typed(get):
+    [shown] = re.findall(r"<b>Lines (.*?)</b>", get("blob/main/a.txt?lines=7-9999").text)
+    assert shown == "7\u20139"
+    page = get(f"blob/main/a.txt?lines={quote(shown)}")
+    assert list(marked(page)) == [7, 8, 9]
+    assert re.fullmatch(re.search('pattern="([^"]*)"', page.text)[1], shown)
+
+
 def test_clicking_a_second_line_number_selects_a_range_and_a_third_resets_it(get):
     url, seen = "blob/main/a.txt", []
     for number in (5, 3, 8):
@@ -110,6 +119,22 @@ def test_search_hit_late_in_a_long_line_shows_the_whole_line(get):
     assert (marked(get(first)), marked(get(last))) == ({1: LONG}, {30: LONG})
     assert "truncated" not in get(first).text
     assert marked(get("blame/main/long/later?lines=2-3")) == {2: LONG, 3: LONG}
+
+
+@pytest.mark.parametrize(
+    ("query", "match"),
+    [
+        ("LATE&path=long/first", "late"),
+        ("amp&path=signs.html", "amp"),
+        ("<script>", "&lt;script&gt;"),
+    ],
+)
+def test_search_hit_late_in_a_line_leads_to_its_highlighted_match(get, query, match):
+    [hit] = hits(get(f"search?q={query}"))
+    page = get(hit)
+    assert "".join(re.findall("<mark[^>]*>(.*?)</mark>", page.text)) == match
+    assert page.text.count(f'<mark id="{hit.partition("#")[2]}">') == 1
+    assert marked(page) == marked(get(re.sub("&match=.*", "", hit)))
 
 
 def test_huge_selected_line_is_still_truncated(get):
@@ -181,6 +206,11 @@ def test_file_name_search_supports_wildcards(get):
 
     assert found("*.MD") == ["README.md", "docs/%5Bid%5D.md"]
     assert found("[id]*") == found("docs/*.md") == ["docs/%5Bid%5D.md"]
+
+
+@pytest.mark.parametrize("query", ["/docs/a.mdx", "./docs/a.mdx", "mdx&path=./docs", "mdx&path=."])
+def test_search_takes_paths_that_begin_with_a_slash_or_a_dot(get, query):
+    assert f"{ROOT}blob/main/docs/a.mdx" in get(f"search?in=names&q={query}").links()
 
 
 def test_tab_links_drop_an_invalid_revision(get):

@@ -102,7 +102,7 @@ def test_preferred_readme_file_name_is_chosen_over_other_variants(get, push, wor
 
 def blamed(page) -> list[str]:
     """The commit of each line."""
-    hunks = page.text.split('<div class="blamed">')[1:]
+    hunks = page.text.split('<div class="numbered">')[1:]
     return [re.search(r"/commit/(\w+)", h)[1] for h in hunks for _ in range(h.count('id="L'))]
 
 
@@ -149,6 +149,39 @@ def test_blame_links_to_the_version_before_a_change_across_a_rename(get, push, w
     link = get(html.unescape(link)).headers["Location"]
     assert link == f"/{path}.git/blame/{first}/old%20name?lines=10#L10"
     assert blamed(get(link.partition("#")[0])) == [first] * 10
+
+
+def blame_before(get, place):
+    """Follows the only "Blame before this change" of a page."""
+    [link] = re.findall('class="before"[^>]* href="([^"]*)"', get(place).text)
+    shown = get(html.unescape(link))
+    while shown.status == 303:
+        shown = get(shown.headers["Location"].partition("#")[0])
+    return shown
+
+
+def test_blame_before_a_change_uses_the_ignored_commits_of_its_parent(get, push, work):
+    first = work.commit("one", {"a": "same\nvalue=compute(1)\n"})
+    tidy = work.commit("tidy", {"a": "same\nvalue = compute(1)\n"})
+    parent = work.commit("list", {IGNORE_FILE: f"{tidy}\n"})
+    work.commit("two", {"a": "same\nother\n"})
+    push()
+
+    shown = blame_before(get, "blame/main/a")
+    assert f"/blame/{parent}/a" in shown.link("Permalink")
+    assert blamed(shown) == [first] * 2
+
+
+@pytest.mark.parametrize("old", [b"", b"\0\1\2" * 9, "old\n".encode("utf-16")])
+def test_blame_says_why_there_is_no_blame_before_a_change(get, push, work, old):
+    work.commit("one", {"a": old, "new": "new\n"})
+    work.commit("two", {"a": "text\n"})
+    push()
+
+    assert "This version has no blame" in blame_before(get, "blame/main/a").words()
+    assert "has no blame" not in get("blob/main~/a").words()
+    assert "this commit added the file" in get("blame/main/new").text
+    assert "this commit added the file" not in get("blame/main/a").text
 
 
 def listed_files(page) -> dict[str, str]:
