@@ -69,10 +69,10 @@ def launch(kind: BrowserType, *, keeps_pages: bool = False) -> Browser:
 class Visitor:
     """One tab with cookies of its own. `faults` collects what `inspect` and the tab have seen."""
 
-    def __init__(self, browser: Browser, *, scripts: bool = True) -> None:
+    def __init__(self, browser: Browser, *, scripts: bool = True, any_ca: bool = False) -> None:
         self.base_url = ""
         self.faults: list[str] = []
-        self._context = browser.new_context(java_script_enabled=scripts)
+        self._context = browser.new_context(java_script_enabled=scripts, ignore_https_errors=any_ca)
         self._context.set_default_timeout(PATIENCE_S * 1000)
         self._context.on("request", self._on_request)
         self._context.on("console", self._on_console)
