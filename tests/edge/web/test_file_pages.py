@@ -248,8 +248,8 @@ def test_slow_anonymous_clients_block_neither_users_nor_other_addresses(
 
 
 def test_blame_names_the_commit_of_each_line(get, commits):
-    found = re.findall(r'/commit/(\w+)".*\n*.*id="L(\d)"', get("blame/main/app.py").text)
-    assert found == [(commits[0], "1"), (commits[1], "2")]
+    found = re.findall(r'id="L(\d)".*\n.*?/commit/(\w+)"', get("blame/main/app.py").text)
+    assert found == [("1", commits[0]), ("2", commits[1])]
 
 
 @pytest.mark.parametrize(
