@@ -366,7 +366,7 @@ class Kind(enum.StrEnum):
     )
     WEBHOOK_STUCK = "webhook_stuck", Properties(
         Subject.SETTINGS,
-        "A [webhook](mirrors.md#a-stuck-webhook) needs an admin.",
+        "A [webhook](mirrors.md#a-stuck-webhook) needs an admin, or is five minutes behind.",
     )
     MIRROR_STUCK = "mirror_stuck", Properties(
         Subject.SETTINGS,
