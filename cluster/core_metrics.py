@@ -106,6 +106,8 @@ class ClusterMetrics:
             "group")
         self.journal_fsync_seconds = new.histogram(
             "journal_fsync_seconds", "One sync of the journal, all groups together.")
+        new.counter(
+            "request_errors_total", "Has no samples; use `quorepo_edge_errors_total`.", "kind")
 
     def _declare_log(self, new: _Declarations) -> None:
         self.raft_first_index = new.gauge(
