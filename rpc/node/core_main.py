@@ -4,6 +4,7 @@
 passes plain values to `quorepo.cluster`.
 """
 
+import gc
 import os
 import sys
 from typing import TYPE_CHECKING
@@ -27,6 +28,7 @@ def _run() -> int:
     parser.add_argument("--changes-fd", type=int, help="cluster/state/changes.py")
     arguments = parser.parse_args()
 
+    gc.disable()  # until `freeze_imports`: the imports leave almost no garbage
     from quorepo import __version__
     from quorepo.cluster import core
     from quorepo.cluster.backup.archive.core_feed import FeedSettings

@@ -8,6 +8,7 @@ packs are checked and built in worker processes.
 import argparse
 import asyncio
 import contextlib
+import gc
 import logging
 import signal
 import sys
@@ -150,6 +151,7 @@ def _run() -> int:
     parser.add_argument("--fronts", type=int, default=0)
     arguments = parser.parse_args()
 
+    gc.disable()  # until `freeze_imports`: the imports leave almost no garbage
     import uvloop  # here for the same reason
 
     from quorepo.cluster.state.changes import Changes

@@ -25,9 +25,10 @@ def reduce_gc_frequency() -> None:
 
 def freeze_imports() -> None:
     """Exempts all existing objects from garbage collection, because they live as long as the
-    process. Called once, when everything is imported.
+    process. Called once, when everything is imported. It also enables the collector.
     """
     gc.freeze()
+    gc.enable()
 
 
 def release_memory() -> None:

@@ -74,6 +74,17 @@ sys.exit(process.run_child("test", main))
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+def test_collector_that_paused_for_the_imports_runs_again_after_them() -> None:
+    code = """
+import gc
+from quorepo.storage.processes.garbage import freeze_imports
+gc.disable()
+freeze_imports()
+assert gc.isenabled()
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 def test_child_exits_at_once_if_its_parent_already_died() -> None:
     code = "from quorepo.storage.processes.process import die_with_parent as d; d(); print('alive')"
     for parent, expected in ((str(os.getpid()), "alive\n"), ("1", "")):
