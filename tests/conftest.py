@@ -119,6 +119,7 @@ def pytest_ignore_collect(collection_path, config):
     return None
 
 
+@functools.cache
 def name_of(file):
     return str(file.relative_to(TESTS))
 

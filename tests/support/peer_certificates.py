@@ -14,6 +14,7 @@ from quorepo.cluster.peer.certificates import (
     issue_certificate,
     make_authority,
 )
+from support.quick_start import with_quick_start
 
 
 def now() -> datetime.datetime:
@@ -46,7 +47,8 @@ def credentials_of(
 def node_environment() -> dict[str, str]:
     """The environment of a node that trusts no public CA. aiohttp reads all of them twice when it
     is imported, which is a seventh of an edge's start."""
-    return {**os.environ, "SSL_CERT_FILE": _unused_ca_file()}
+    path = with_quick_start(os.environ.get("PYTHONPATH", ""))
+    return {**os.environ, "SSL_CERT_FILE": _unused_ca_file(), "PYTHONPATH": path}
 
 
 @functools.cache
