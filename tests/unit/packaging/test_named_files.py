@@ -30,7 +30,7 @@ def missing(file, known):
 
 def test_every_file_path_mentioned_in_docs_or_source_exists():
     below = (path for name in FOLDERS for path in (ROOT / name).rglob("*"))
-    files = [p for p in (*ROOT.iterdir(), *below) if p.is_file() and p.suffix != ".pyc"]
+    files = [p for p in (*ROOT.iterdir(), *below) if p.is_file() and p.parent.name != "__pycache__"]
     paths = [file.relative_to(ROOT) for file in files]
     known = paths_and_their_ends({*paths, *(folder for path in paths for folder in path.parents)})
     texts = [f for f in files if f.suffix in TEXTS and not re.search(r"^\.|_pb2", f.name)]
