@@ -34,6 +34,7 @@ NEXT_STEP_KEY = "next-step-bin"  # in the trailing metadata of a call that the c
 NO_MAJORITY_STEP = "quorepo cluster health"  # what to do where no leader answers
 AWAITS_COPY = "the leader waits for a voter that is still copying earlier writes"
 BEHIND = "the leader answers, but this node has not caught up with the latest writes"
+AWAITS_EVICTION = "this node waits for a slow eviction from its disk to cold storage"
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 # A proposal with a shorter timeout has its client's deadline, and does not wait for transfers.
 PATIENT_S_MIN: Final = 8.0

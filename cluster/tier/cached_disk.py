@@ -201,6 +201,7 @@ class CachedDisk:
         self.held, self.space, self.metrics = disk.held, disk.space, metrics
         self.leases = Leases()
         self.evicting = asyncio.Lock()  # held from the last check of the leases to the last unlink
+        self.going: set[Unit] = set()  # the units that the holder of `evicting` may unlink
         self.between_batches = functools.partial(apply.between_batches, group)
         # A store that hangs blocks these threads, and no others.
         self.store_threads = FileThreads(_STORE_THREADS, on_fatal, daemon=True)

@@ -28,7 +28,7 @@ from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.tier.cached_disk import LEASE_S, CachedDisk, Unit
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses, pack_sizes
+from quorepo.storage.disk.cold_folders import evict_pack, folder_of, last_uses, pack_sizes
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.disk.presence import is_dir
@@ -73,6 +73,7 @@ class Evictor:
         self.awaited_bytes = 0  # that loads and writes wait for
         self.promised_bytes = 0  # that earlier downloads had yet to write at a waiter's last check
         self.is_evicting = False  # a round has chosen its files; reading their copies takes time
+        self.pauses_apply = False  # to unlink a pack
         self._verified: TTLCache[bytes, None] = TTLCache(_VERIFIED_MAX, _VERIFIED_S, time.monotonic)
         self._is_exhausted = False  # the last round found nothing that could go
         self._queue: list[tuple[float, Unit]] = []  # the least recently used unit last
@@ -247,9 +248,11 @@ class Evictor:
             evict_only({file.digest for file in stored}, "a file is not stored yet")
             await asyncio.to_thread(disk.sync_state)  # E1
             journal = await self._sweeper.packs_in_log(disk.group)
-            # Only now, because a long journal takes seconds, and each lease waits for this lock.
+            # Only now, because a long journal takes seconds, and leases wait for this lock.
             await stack.enter_async_context(disk.evicting)
             idle = {unit: sizes for unit, sizes in units.items() if not disk.leases.is_used(unit)}
+            disk.going.update(idle)
+            stack.callback(disk.going.clear)
             evict_only({name for sizes in idle.values() for name in sizes}, "it is in use")  # E3
             paths = [disk.layout.lfs_path(unit) for unit in idle if isinstance(unit, bytes)]
             inodes = dict(await asyncio.to_thread(with_inodes, *paths))
@@ -296,17 +299,12 @@ class Evictor:
     def _unlink(
         self, units: Mapping[Unit, _Sizes], names: set[bytes], inodes: Mapping[Path, int]
     ) -> int:
-        """Deletes the files, unless they are back in `DurablePacks`; returns the freed bytes."""
+        """Deletes the units' files that are among `names`, and returns the freed bytes."""
         disk, total = self._disk, 0
         for unit, sizes in units.items():
-            with disk.between_batches(unit) if isinstance(unit, str) else contextlib.nullcontext():
-                going = [n for n in sizes if n in names and not disk.held.has(disk.group, n)]
-                if not going:
-                    continue
-                if isinstance(unit, str):
-                    evict_packs(folder_of(disk.layout, unit), going)
-                elif (path := disk.layout.lfs_path(unit)) in inodes:
-                    remove_files([(path, inodes[path])])
+            going = [n for n in sizes if n in names and self._unlink_file(unit, n, inodes)]
+            if not going:
+                continue
             size = sum(sizes[name] for name in going)
             disk.metrics.tier_evictions.inc()
             disk.metrics.tier_evicted_bytes.inc(size)
@@ -314,6 +312,23 @@ class Evictor:
         if total:
             log.info("evicted", extra=fields(units=len(units), bytes=total))
         return total
+
+    def _unlink_file(self, unit: Unit, name: bytes, inodes: Mapping[Path, int]) -> bool:
+        """Deletes a file, unless it is back in `DurablePacks`; returns whether it is gone."""
+        disk = self._disk
+        # All writes wait while apply pauses, so it resumes before `opened` frees the pack's blocks.
+        with contextlib.ExitStack() as opened, contextlib.ExitStack() as pause:
+            if isinstance(unit, str):
+                pause.enter_context(disk.between_batches(unit))
+                self.pauses_apply = True
+                pause.callback(setattr, self, "pauses_apply", False)
+            if disk.held.has(disk.group, name):
+                return False
+            if isinstance(unit, str):
+                evict_pack(folder_of(disk.layout, unit), name, opened)
+            elif (path := disk.layout.lfs_path(unit)) in inodes:
+                remove_files([(path, inodes[path])])
+        return True
 
 
 def prepare_listings(reader: StateReader, layout: GroupLayout, repository_id: str) -> None:

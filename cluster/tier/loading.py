@@ -43,7 +43,7 @@ from quorepo.storage.workers.shares import Slots
 
 log = logging.getLogger(__name__)
 
-_ANSWER_S = 1.0
+_ANSWER_S = 0.25  # after a second of silence, the edge reads local files without a lease
 _DOWNLOADS_MAX = 13  # with the reserve for other repositories, as many as the store has threads
 _SPACE_WAIT_S = 40.0  # longer than a lease
 _WRITE_WAIT_S = 15.0  # longer than the lease on a short disk
@@ -119,7 +119,11 @@ class Loader:
             await asyncio.wait([task], timeout=_ANSWER_S)
         if task.done():
             return task.result()
-        return core_pb2.LoadResponse(loaded_bytes=load.loaded_bytes(), total_bytes=load.total_bytes)
+        return core_pb2.LoadResponse(
+            loaded_bytes=load.loaded_bytes(),
+            total_bytes=load.total_bytes,
+            awaits_eviction=not self._disk.going.isdisjoint(load.units),
+        )
 
     def renew(self, request: core_pb2.RenewLeasesRequest) -> core_pb2.RenewLeasesResponse:
         """Extends the protection from eviction of the repositories and LFS files in use, and
@@ -250,8 +254,9 @@ class Loader:
         raise failure
 
     async def _lacking(self, load: _Load) -> list[log_pb2.PackAddition]:
-        async with self._disk.evicting:
-            pass  # an eviction that saw no lease ends first
+        if not self._disk.going.isdisjoint(load.units):
+            async with self._disk.evicting:
+                pass  # an eviction that saw no lease ends first
         return await self._disk.read(functools.partial(self._absent, load))
 
     def _absent(self, load: _Load, connection: sqlite3.Connection) -> list[log_pb2.PackAddition]:

@@ -7,7 +7,7 @@ The caller must keep log entries from being applied meanwhile. OSError passes th
 import contextlib
 import os
 import shutil
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.storage.disk.inventory import names_in
@@ -59,17 +59,18 @@ def pack_sizes(folder: Path) -> dict[bytes, int]:
     return sizes
 
 
-def evict_packs(folder: Path, digests: Collection[bytes]) -> None:
-    """Deletes these packs and their derived files, such as commit graphs, from a repository's
-    folder, and removes an emptied folder. A pack that reappears after a power failure is intact, so
-    the unlinks need no sync.
+def evict_pack(folder: Path, digest: bytes, opened: contextlib.ExitStack) -> None:
+    """Deletes a pack and its derived files, such as commit graphs, from a repository's folder, and
+    removes an emptied folder. A pack that reappears after a power failure is intact, so the unlinks
+    need no sync. The blocks are freed only when the caller closes `opened`, which can take long.
     """
-    for digest in digests:
-        pack = folder / _PACKS / f"pack-{digest.hex()}.pack"
-        derived = (derived_path(pack, digest, kind) for kind in DERIVED_KINDS + FORMER_KINDS)
-        for path in (pack.with_suffix(".idx"), pack, *derived):
-            failpoint("tier.evict.before_unlink")
-            path.unlink(missing_ok=True)
+    pack = folder / _PACKS / f"pack-{digest.hex()}.pack"
+    derived = (derived_path(pack, digest, kind) for kind in DERIVED_KINDS + FORMER_KINDS)
+    for path in (pack.with_suffix(".idx"), pack, *derived):
+        failpoint("tier.evict.before_unlink")
+        with contextlib.suppress(FileNotFoundError):
+            opened.callback(os.close, os.open(path, os.O_PATH | os.O_NOFOLLOW))
+            path.unlink()
     if is_dir(folder) and not _holds_data(folder):
         aside = folder.with_suffix(".tmp")  # a folder with its final name must be complete
         if exists(aside):

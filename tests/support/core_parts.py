@@ -55,7 +55,8 @@ def _with_fields(kind, **given):
 def core_service(describe=None, **parts):
     """Returns a service with these `ServedParts`; without any, that of a node without a cluster."""
     admitting = SimpleNamespace(admit=_admit, write_error=_ignore)
-    defaults = {"stores": {}, "states": admitting, "fence": admitting}
+    evictor = SimpleNamespace(pauses_apply=False)
+    defaults = {"stores": {}, "states": admitting, "fence": admitting, "evictor": evictor}
     served = _with_fields(ServedParts, **defaults | parts) if parts else None
     return CoreService(
         describe=describe,

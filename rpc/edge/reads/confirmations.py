@@ -10,7 +10,13 @@ import math
 import time
 from collections.abc import Sequence
 
-from quorepo.cluster.core_calls import AWAITS_COPY, BEHIND, CATCH_UP_S_MAX, NO_MAJORITY_STEP
+from quorepo.cluster.core_calls import (
+    AWAITS_COPY,
+    AWAITS_EVICTION,
+    BEHIND,
+    CATCH_UP_S_MAX,
+    NO_MAJORITY_STEP,
+)
 from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.rpc.edge.core_client.client import CannotCatchUp, Core, Position
 from quorepo.rpc.edge.request.phases import Phase
@@ -88,8 +94,8 @@ class Confirmations:
             raise
         except (Unavailable, TimeoutError) as error:
             why = error.message if isinstance(error, Unavailable) else "no answer"
-            if why == BEHIND:
-                raise _behind() from error
+            if why in (BEHIND, AWAITS_EVICTION):
+                raise _behind(awaits_eviction=why == AWAITS_EVICTION) from error
             if why.startswith(AWAITS_COPY):
                 raise Unavailable(why, next_step=NO_MAJORITY_STEP) from error
             raise Unavailable(
@@ -125,7 +131,7 @@ class Confirmations:
                         await asyncio.sleep(pause_s)
                     now = await self.ask(timeout_s)
             except TimeoutError:
-                raise _behind() from None
+                raise _behind(awaits_eviction=bool(now.lag and now.lag.awaits_eviction)) from None
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
 
     def prefetch(self) -> None:
@@ -168,7 +174,8 @@ class Confirmations:
             self._near_until = min(self._near_until, time.monotonic() + _FAR_AFTER_S)
 
 
-def _behind() -> Unavailable:
-    return Unavailable(
-        BEHIND, next_step="it may be copying a large push: use another node, or try again later"
-    )
+def _behind(*, awaits_eviction: bool) -> Unavailable:
+    step = "use another node, or try again later"
+    if awaits_eviction:
+        return Unavailable(AWAITS_EVICTION, next_step=step)
+    return Unavailable(BEHIND, next_step=f"it may be copying a large push: {step}")

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from pathlib import Path
 from typing import Any
 
+from quorepo.cluster.core_calls import AWAITS_EVICTION
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.units import size_text
 from quorepo.rpc.edge.background import BackgroundJob
@@ -38,6 +39,7 @@ _CALL_TIMEOUT_S = 10.0
 _SPACE_TIMEOUT_S = 20.0  # longer than the core waits for evictions
 _WARM_TIMEOUT_S = 1.0  # for the lease of files that are here
 _PATIENCE = 0.8  # of a caller's time; the answer must still reach the caller
+_EVICTING = "Waiting for an eviction to cold storage\r"
 _NEXT_STEP = "try again; if it persists, tell the operator: quorepo tier status"
 
 
@@ -153,8 +155,8 @@ class Loads:
                 self.on_loaded(repository)
 
         with self._in_use([key]), Phase("load"):  # the core continues when the last waiter leaves
-            async with _in_time(is_cold=not self.is_on_disk(repository)):
-                await self._loading.run((key, repository.packs), load, notify)
+            async with _in_time(notify, is_cold=not self.is_on_disk(repository)) as listener:
+                await self._loading.run((key, repository.packs), load, listener)
 
     @contextlib.asynccontextmanager
     async def held(self, repository: PackSetDescription) -> AsyncIterator[None]:
@@ -197,7 +199,8 @@ class Loads:
             group=layout.group, repository_id=repository_id, lfs_oids=oids
         )
         with Phase("load"):
-            await self._load(request, map(layout.lfs_path, oids), _ignore_progress)
+            async with _in_time(_ignore_progress, is_cold=False) as listener:
+                await self._load(request, map(layout.lfs_path, oids), listener)
 
     def hold_lfs(self, group: int, repository_id: str, oids: Collection[bytes]) -> None:
         """Protects these LFS files from eviction until the current asyncio task ends, by renewing
@@ -342,8 +345,9 @@ class Loads:
                 raise _failure(response)
             if response.lease_ms:
                 return self._granted(asked, response.lease_ms)
-            is_warm = False
-            notify(_progress(response))
+            if response.awaits_eviction or response.total_bytes:  # else the core is merely slow
+                is_warm = False
+                notify(_EVICTING if response.awaits_eviction else _progress(response))
 
 
 def _failure(response: core_pb2.LoadResponse) -> Unavailable:
@@ -355,19 +359,28 @@ def _failure(response: core_pb2.LoadResponse) -> Unavailable:
 
 
 @contextlib.asynccontextmanager
-async def _in_time(*, is_cold: bool) -> AsyncIterator[None]:
+async def _in_time(notify: Notify, *, is_cold: bool) -> AsyncIterator[Notify]:
     """Ends a cold load with Unavailable before the caller's deadline, so that the caller learns why
-    it waited: a store may be slow, or hang."""
-    ctx = current_request()
-    left_s = ctx.deadline - asyncio.get_running_loop().time() if ctx and is_cold else math.inf
+    it waited: a store or an eviction may be slow, or hang. Yields the listener for the load's
+    progress, which only a cold load reports."""
+    ctx, now, last = current_request(), asyncio.get_running_loop().time(), ""
+    ends = now + _PATIENCE * (ctx.deadline - now) if ctx and ctx.deadline < math.inf else None
+
+    def listener(text: str) -> None:
+        nonlocal last
+        last = text
+        if not limit.expired():
+            limit.reschedule(ends)
+        notify(text)
+
     try:
-        async with asyncio.timeout(_PATIENCE * left_s if left_s < math.inf else None) as limit:
-            yield
+        async with asyncio.timeout_at(ends if is_cold else None) as limit:
+            yield listener
     except TimeoutError:
         if not limit.expired():
             raise
         raise Unavailable(
-            "the node is still loading from cold storage",
+            AWAITS_EVICTION if last == _EVICTING else "the node is still loading from cold storage",
             next_step=f"allow a longer timeout, or {_NEXT_STEP}",
             load="running",
         ) from None

@@ -18,7 +18,7 @@ from quorepo.cluster.snapshot.sender import KEPT_S, KEPT_S_MIN, SnapshotSource
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.disk import layout as layout_module
-from quorepo.storage.disk.cold_folders import evict_packs, last_uses, pack_sizes
+from quorepo.storage.disk.cold_folders import evict_pack, last_uses, pack_sizes
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import FatalError, NotFound
@@ -41,8 +41,9 @@ class Replica(SweptReplica):
         self.apply(transaction(ref, packs=[pack(number)], repository_id=repository_id))
 
     def evict(self, *digests, repository_id=REPOSITORY):
-        evict_packs(self.layout.repository(repository_id), digests)
         for digest in digests:
+            with contextlib.ExitStack() as opened:
+                evict_pack(self.layout.repository(repository_id), digest, opened)
             self.held.discard(GROUP, digest)
 
     def packs(self, repository_id):

@@ -6,6 +6,7 @@ import errno
 import itertools
 import threading
 import time
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -88,9 +89,31 @@ async def test_tags_are_peeled_before_eviction_and_apply_pauses_for_the_unlinks(
 
     replica.disk.between_batches = pausing_apply
     monkeypatch.setattr(eviction, "prepare_listings", lambda *given: steps.append(given[-1]))
-    monkeypatch.setattr(eviction, "evict_packs", lambda *_: steps.append("unlink"))
+    monkeypatch.setattr(eviction, "evict_pack", lambda *_: steps.append("unlink"))
     assert not (await replica.evictor.evict_now("a")).why_kept
     assert steps == ["a", "pause a", "unlink", "resume"]
+
+
+async def test_apply_resumes_after_each_pack_and_before_its_blocks_are_freed(replica):
+    """The last close of an unlinked file frees its blocks, which takes long for a large one."""
+    digests = [replica.push("a", text) for text in ("one", "two")]
+    await replica.store_all("a")
+    inodes = {replica.layout.pack_paths("a", one)[0].stat().st_ino for one in digests}
+    open_at_resume, between_batches = [], replica.disk.between_batches
+
+    def open_packs():
+        files = Path("/proc/self/fd").iterdir()
+        return sum(file.exists() and file.stat().st_ino in inodes for file in files)
+
+    @contextlib.contextmanager
+    def pausing_apply(unit):
+        with between_batches(unit):
+            yield
+            open_at_resume.append(open_packs())
+
+    replica.disk.between_batches = pausing_apply
+    assert (await replica.evictor.evict_now("a")).evicted_bytes == 2 * FILE_BYTES
+    assert (open_at_resume, open_packs()) == ([1, 1], 0)
 
 
 async def test_state_is_synced_before_the_first_unlink(replica):

@@ -164,6 +164,15 @@ async def test_load_waits_for_an_eviction_that_is_already_unlinking(replica, mon
     assert replica.has("a", digest)
 
 
+async def test_load_of_other_files_does_not_wait_for_an_eviction(replica):
+    await replica.stored("a")
+    await replica.stored("other")
+    oid = replica.add_lfs_file("other", "large")
+    async with stopped_at("tier.evict.before_unlink", replica.evictor.evict_now("a")):
+        for more in ({}, {"lfs_oids": [oid]}):
+            assert (await asyncio.wait_for(replica.load("other", **more), PATIENCE_S / 8)).lease_ms
+
+
 async def test_an_eviction_spares_a_repository_that_is_half_loaded(replica):
     await replica.cold("a")
     here = await replica.stored("a", "here")

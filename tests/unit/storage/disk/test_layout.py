@@ -1,5 +1,6 @@
 """The data directory on disk: durable writes, repositories, promotion, retirement."""
 
+import contextlib
 import errno
 import os
 from pathlib import Path
@@ -9,7 +10,7 @@ from support.bad_inodes import make_unreadable
 from support.repositories.packing import git_bytes
 
 from quorepo.storage import failpoints
-from quorepo.storage.disk.cold_folders import evict_packs
+from quorepo.storage.disk.cold_folders import evict_pack
 from quorepo.storage.disk.inventory import is_stored, packs_anywhere
 from quorepo.storage.disk.layout import (
     ROOTS_KIND,
@@ -216,7 +217,7 @@ def test_pack_eviction_raises_and_deletes_nothing_if_the_pack_folder_cannot_be_l
 
     fail_once_to_list(pack.parent, monkeypatch)
     with pytest.raises(OSError, match="bad block"):
-        evict_packs(layout.repository(repository_id), [])
+        evict_pack(layout.repository(repository_id), bytes(32), contextlib.ExitStack())
     assert pack.exists()
 
 
