@@ -4,7 +4,8 @@
 
 Owners push, upload LFS files, land, merge across forks, prune, purge and evict. The nodes evict all
 that is idle, both stores expire, and a webhook gets every push. A developer and the jobs of a full
-cache often hang up. Nodes have fronts, which are killed too.
+cache often hang up. Nodes have fronts, which are killed too. One owner moves its folder while it
+pushes there, and checks who gets what at the former paths, and with tokens for old commits.
 
 The backup begins under that load, and the cache evicts during its first base. With an even seed the
 tier is in use by then. Halfway through, all clocks jump so far that the certificates are renewed,
@@ -39,6 +40,7 @@ from support import fronts, node_logs
 from support.demo import Demo
 from support.http_backend import backend
 from support.load.impatient import CacheJobs, Developer
+from support.load.mover import Mover, OldCommits
 from support.load.owner import check_everywhere
 from support.load.team import Keeper, Team
 from support.nodes.changing_site import ChangingSite
@@ -54,6 +56,7 @@ _SPARED = "n3"
 _POLL_INTERVAL_S = 10.0
 _COPY_INTERVAL_S = 300.0
 _LEASE_S = 65  # a cache evicts nothing that was read in the last minute
+_RECENT_PAST_S = 660  # any job's token reads what a ref has reached in the last ten minutes
 _FLAT_AFTER_S = 1200  # caches fill at first
 _EXPIRE_TIER = ("tier", "expire", "--yes", "-o", "json")
 _EXPIRE_BACKUP = ("backup", "expire", "--keep=2min", "--wait=2min", "--yes")
@@ -86,6 +89,8 @@ class Run:
     def begin(self, seed, owners, receiver, forge):
         """Starts all users and both stores, and leaves a snapshot of all disks."""
         demo = self._demo
+        old_commits = OldCommits(demo, self._folder)
+        demo.clock.set(seconds=-_LEASE_S)  # so that the first evictions need no wait
         if seed % 2 == 0:
             demo.enable_tier()
         self._receiver = receiver
@@ -112,6 +117,9 @@ class Run:
             demo.enable_tier()
         demo.cli("tier", "evict", "first/app", "--yes")
         eventually(lambda: demo.copy_disks(self._folder / "snapshot"))  # a worker may come or go
+        self._mover = Mover(demo, seed, self._folder, old_commits)
+        self._owners.append(self._mover)
+        self._wait(lambda: self._mover.done["move"], "the start of a first move")
 
     def _people(self):
         return [*self._owners, self._developer, self._jobs]
@@ -187,6 +195,7 @@ class Run:
             self.refusals = sum((one.refusals for one in self._people()), collections.Counter())
             for words, count in self.refusals.most_common():
                 print(f"{count:5} refusals: {words}")
+        self.counts["folder moves"] = self._mover.done["move"]
         self.counts["hang-ups"] = self._developer.hang_ups + self._jobs.hang_ups
         eventually(self.expire, what="an expiry of the tier")
         eventually(self.expire_the_backup, what="an expiry of the backup")
@@ -362,7 +371,7 @@ def work(folder, seed, seconds, owners):
     # A request relies on the retention for the packs of its view, and may wait long for a worker.
     environment["QUOREPO_STORAGE__RETIRED_RETENTION_S"] = "30"
     demo = ChangingSite(folder, *settings(folder))
-    demo.clock.set(seconds=-_LEASE_S)  # so that the first evictions need no wait
+    demo.clock.set(seconds=-_LEASE_S - _RECENT_PAST_S)  # until the old commits are removed
     with (
         mock.patch.dict(os.environ, environment),
         receiving() as receiver,

@@ -143,6 +143,21 @@ async def test_after_a_lease_timeout_a_reader_waits_only_if_its_files_were_evict
     assert timeouts_s == ([1, 10] if is_evicted else [1])
 
 
+async def test_reader_of_local_files_waits_for_the_lease_of_a_slow_core(tmp_path):
+    layout = GroupLayout(tmp_path, 1)
+    file = layout.lfs_path(bytes(32))
+    file.parent.mkdir(parents=True)
+    file.touch()
+    answers = [LoadResponse(), LoadResponse(awaits_eviction=True), LoadResponse(lease_ms=30_000)]
+    load = mock.AsyncMock(side_effect=answers)
+
+    await Loads(mock.Mock(load=load), tmp_path, expects_tier=True).load_lfs(
+        layout, "app", [bytes(32)]
+    )
+    # Only an eviction makes the files uncertain, so that a core that dies is waited for.
+    assert [call.args[1] for call in load.call_args_list] == [1, 1, 10]
+
+
 async def test_loading_stays_enabled_if_an_eviction_races_a_check_that_finds_no_cold_storage(
     tmp_path,
 ):
