@@ -147,7 +147,7 @@ class Team(Keeper):
         connection = http.client.HTTPConnection(url.hostname, url.port, timeout=PATIENCE_S)
         try:
             login = {"Authorization": f"Bearer {self._cluster.token}"}
-            connection.request("GET", f"/{path}.git/raw/main/{name}", headers=login)
+            connection.request("GET", f"/{path}.git/raw/main/{name}?lfs=true", headers=login)
             answer = connection.getresponse()
             body = answer.read()
         except http.client.HTTPException as error:
