@@ -135,6 +135,10 @@ class Mover(Keeper):
             if done.returncode and path != new + name and new + name in done.stderr:
                 path = new + name
                 raise AssertionError(done.stderr)
+            if done.returncode and path != new + name and "RPC failed; HTTP 404" in done.stderr:
+                # It has moved between git's two requests, and git hides the second one's text.
+                self.done["pushes that the move overtook"] += 1
+                raise AssertionError(done.stderr)
             if done.returncode:
                 self._refused(done.stderr)
 
