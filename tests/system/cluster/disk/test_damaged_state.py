@@ -91,17 +91,20 @@ def break_ref(demo, name, path):
     edit(state_of(demo, name), statement, repository_id_of(demo, path))
 
 
+def empty_wal(state):
+    """Moves all rows of a running node into its state file."""
+    eventually(lambda: edit(state, "PRAGMA wal_checkpoint(TRUNCATE)") == [(0, 0, 0)])
+
+
 def wait_for_refusal(url):
     eventually(lambda: "state is damaged" in git("ls-remote", url, check=False).stderr)
 
 
 def test_lost_disk_write_serves_no_stale_ref_and_is_repaired(demo, work, path):
     old = work.head()
-    stop(demo, "n3")
     state = state_of(demo, "n3")
+    empty_wal(state)
     earlier = state.read_bytes()
-    demo.restart("n3")
-    wait_until_ready(demo, "n3")
     new = push(demo, work, path)
     stop(demo, "n3")
     identity = (demo.nodes["n3"].data_dir / "node.json").read_bytes()
@@ -377,7 +380,7 @@ def test_state_corrupted_under_a_running_node_is_repaired(demo, work, path, role
     lead(demo, "n3" if role == "leader" else "n1")
     state = state_of(demo, "n3", group)
     key = repository_id_of(demo, path).encode()
-    eventually(lambda: edit(state, "PRAGMA wal_checkpoint(TRUNCATE)") == [(0, 0, 0)])
+    empty_wal(state)
     content = state.read_bytes()
     used = [number for numbers in pages_by_name(state).values() for number in numbers]
     number = rng.choice([one for one in used if page_of(content, one).count(key) == 1])

@@ -29,9 +29,11 @@ def disks(tmp_path_factory, pytestconfig):
 
 
 @pytest.fixture(scope="module")
-def demo(tmp_path_factory, disks):
+def demo(tmp_path_factory, pytestconfig, disks):
     folder = tmp_path_factory.mktemp("unfit")
-    settings = [f"backup.url={(folder / 'archive').as_uri()}", *(f"raft.{one}" for one in CALM)]
+    settings = [f"raft.{one}" for one in CALM]
+    if pytestconfig.getoption("--slow"):  # only a slow test needs archivers
+        settings.append(f"backup.url={(folder / 'archive').as_uri()}")
     demo = Demo(folder / "demo", *(word for one in settings for word in ("--set", one)))
     if disks:
         demo.environment |= disks.environment
