@@ -12,11 +12,13 @@ from urllib.parse import urlsplit
 import pytest
 from support.access import unique
 from support.git import git
-from support.git_lfs import NEW, OLD, LfsTree, LfsUser, held, lfs_demo, with_git_lfs
+from support.git_lfs import NEW, OLD, LfsTree, LfsUser, held, with_git_lfs
 from support.load.operators import ADA
 from support.ssh import needs_openssh
 
 import quorepo
+
+pytestmark = pytest.mark.any_cluster
 
 APP, LIBRARY, FORK = "team/app", "team/library", "bob/app"
 # Trees hold the ids of the submodule's commits.
@@ -222,10 +224,9 @@ def with_plain_git(tmp_path_factory):
     return dict(Week(PlainGit(folder / "forge"), folder, NEW).steps())
 
 
-@pytest.fixture(scope="module")
-def demo(tmp_path_factory):
-    with lfs_demo(tmp_path_factory.mktemp("week")) as demo:
-        yield demo
+@pytest.fixture
+def demo(request, shared_cluster):
+    return shared_cluster.get(request.session.testsfailed)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from support.demo import Demo
-from support.git_lfs import NEW, OLD, VERSIONS, LfsTree, LfsUser, held, lfs_demo
+from support.git_lfs import NEW, OLD, VERSIONS, LfsTree, LfsUser, held, lfs_demo, ssh_address
 from support.lfs_http import Lfs
 from support.ssh import make_key, needs_openssh, ssh_command, with_key
 
@@ -83,7 +83,7 @@ def test_repo_info_shows_the_clone_urls(demo, client, path):
     client.repositories.create(path)
     info = json.loads(demo.cli("repo", "info", path, "-o", "json", node="n2").stdout)
     assert info["http_url"] == f"{demo.nodes['n2'].http}/{path}.git"
-    assert info["ssh_url"] == f"ssh://git@{demo.ssh['n2']}/{path}.git"
+    assert info["ssh_url"] == f"ssh://git@{ssh_address(demo, 'n2')}/{path}.git"
 
 
 @needs_openssh
@@ -91,7 +91,7 @@ def test_lfs_token_from_ssh_works_on_another_node_until_the_key_is_removed(
     demo, client, path, tmp_path
 ):
     ada = LfsUser(demo, client, "authenticate", tmp_path / "ada")
-    host, _, port = demo.ssh["n2"].rpartition(":")
+    host, _, port = ssh_address(demo, "n2").rpartition(":")
     command = [*ssh_command(ada.key), "-p", port, host, f"git-lfs-authenticate {path} upload"]
     told = json.loads(subprocess.check_output(command))
     assert told["href"] == f"{demo.nodes['n2'].http}/{path}.git/info/lfs"

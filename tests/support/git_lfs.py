@@ -77,11 +77,14 @@ class LfsTree(WorkTree):
 
 @contextlib.contextmanager
 def lfs_demo(folder: Path) -> Iterator[Demo]:
-    """A demo that offers git-lfs each of its ways. `ssh` has the addresses, by node."""
+    """A demo that offers git-lfs each of its ways."""
     make_key(folder / "key")
     with Demo(folder / "demo", "--ssh-key", f"{folder / 'key'}.pub").with_lfs_over_ssh() as demo:
-        demo.ssh = {node["name"]: node["ssh"] for node in demo.status()["nodes"]}
         yield demo
+
+
+def ssh_address(demo: Demo, name: str) -> str:
+    return next(node["ssh"] for node in demo.status()["nodes"] if node["name"] == name)
 
 
 class LfsUser:
@@ -105,7 +108,7 @@ class LfsUser:
 
     def url(self, node, path):
         if self._way != "http":
-            return f"ssh://git@{self._demo.ssh[node]}/{path}.git"
+            return f"ssh://git@{ssh_address(self._demo, node)}/{path}.git"
         address = urlsplit(self._demo.nodes[node].http).netloc
         return f"http://{self.name}:{self.token}@{address}/{path}.git"
 

@@ -27,6 +27,7 @@ class SharedCluster:
         self._failures = failures
         if self._demo is None:
             self._demo = Demo(self._folders.mktemp("shared") / "demo", *self._options)
+            self._demo.with_lfs_over_ssh()  # without effect where the nodes have no SSH
             self._demo.start()
         elif self.is_disturbed:
             self._demo.make_whole()

@@ -8,41 +8,49 @@ from support.demo import Demo
 from support.git import WorkTree, git
 from support.waiting import eventually
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.any_cluster]
 
 STORAGE = 1
 
 
-def serves(demo: Demo, name: str) -> bool:
-    return git("ls-remote", demo.url(name, "kept/repo"), check=False).returncode == 0
+def serves(url: str) -> bool:
+    return git("ls-remote", url, check=False).returncode == 0
+
+
+def log_of(demo: Demo, name: str) -> str:
+    """A node logs to another file once a test has restarted it."""
+    files = demo.directory / f"logs/{name}.log", demo.directory.parent / f"{name}.restart.log"
+    return "".join(file.read_text() for file in files if file.exists())
 
 
 def test_old_disk_of_a_replaced_replica_is_refused(
-    own_cluster: Demo, work: WorkTree, tmp_path: Path
+    reused_cluster: Demo, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
-    demo = own_cluster
+    demo = reused_cluster
     work.commit("first")
-    work.git("push", "--quiet", demo.url("n1", "kept/repo"), "main")
+    work.git("push", "--quiet", demo.url("n1", path), "main")
     leader = demo.leader(STORAGE)
     lost = next(name for name in demo.nodes if name != leader)
-    data_dir = demo.nodes[lost].data_dir
+    data_dir, url = demo.nodes[lost].data_dir, demo.url(lost, path)
     demo.kill(lost)
     shutil.move(data_dir, tmp_path / "old-disk")
     demo.restart(lost)
-    eventually(lambda: serves(demo, lost), timeout_s=40, what=f"{lost} serves with an empty disk")
+    eventually(lambda: serves(url), timeout_s=40, what=f"{lost} serves with an empty disk")
     demo.kill(lost)
     shutil.rmtree(data_dir)
     shutil.move(tmp_path / "old-disk", data_dir)
     demo.restart(lost)
 
-    log = tmp_path / f"{lost}.restart.log"
     others = [name for name in demo.nodes if name != lost]
     eventually(
-        lambda: log.read_text().count("was removed from this cluster and never comes back") >= 2,
+        lambda: log_of(demo, lost).count("was removed from this cluster and never comes back") >= 2,
         timeout_s=40, what=f"{lost} is told why by both others",
     )  # fmt: skip
     for name in others:
-        assert "was removed from this cluster" in (demo.directory / f"logs/{name}.log").read_text()
-    assert not serves(demo, lost)
+        assert "was removed from this cluster" in log_of(demo, name)
+    assert not serves(url)
     work.commit("without the old disk")
-    work.git("push", "--quiet", demo.url(others[0], "kept/repo"), "main")
+    work.git("push", "--quiet", demo.url(others[0], path), "main")
+
+    demo.kill(lost)  # with an empty disk it can join again, for the next test
+    shutil.rmtree(data_dir)

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,13 +11,14 @@ import pytest
 from click.testing import CliRunner
 from support.demo import Demo
 from support.git import WorkTree, git
+from support.nodes.replicas import folder_of, repository_id_of
 from support.waiting import eventually
 
 import quorepo
 from quorepo.rpc.cli.cluster import verify
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.any_cluster]
 
 
 def _damage(pack: Path) -> tuple[bytes, bytes]:
@@ -29,18 +31,29 @@ def _damage(pack: Path) -> tuple[bytes, bytes]:
     return good, bytes(damaged)
 
 
+def _pack_on_n3(demo: Demo, path: str) -> Path:
+    (pack,) = folder_of(demo.nodes["n3"], repository_id_of(demo, path)).glob("objects/pack/*.pack")
+    return pack
+
+
+def _set_aside_on_n3(demo: Demo) -> set[Path]:
+    return set(demo.nodes["n3"].data_dir.glob("groups/*/damaged/*.pack"))
+
+
+def _damage_counted_on_n3(demo: Demo) -> float:
+    series = r'^quorepo_scrub_faults_total\{group="1",kind="damaged"\} (.+)'
+    return sum(map(float, re.findall(series, demo.metrics("n3"), re.MULTILINE)))
+
+
 def test_a_damaged_pack_is_found_and_healed(
-    own_cluster: Demo, work: WorkTree, tmp_path: Path
+    cluster: Demo, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
-    demo = own_cluster
+    demo = cluster
     work.commit("first", {"file.bin": "content " * 500})
-    work.git("push", "--quiet", demo.url("n1", "kept/repo"), "main")
-    git("clone", "--quiet", "--bare", demo.url("n3", "kept/repo"), str(tmp_path / "before.git"))
-    packs = sorted(
-        demo.nodes["n3"].data_dir.glob("groups/*/repositories/*.git/objects/pack/*.pack")
-    )
-    assert packs
-    pack = packs[0]
+    work.git("push", "--quiet", demo.url("n1", path), "main")
+    git("clone", "--quiet", "--bare", demo.url("n3", path), str(tmp_path / "before.git"))
+    set_aside, counted = _set_aside_on_n3(demo), _damage_counted_on_n3(demo)
+    pack = _pack_on_n3(demo, path)
     good, damaged = _damage(pack)
 
     process = demo.cli("cluster", "verify", "-o", "json", node="n1")
@@ -51,11 +64,10 @@ def test_a_damaged_pack_is_found_and_healed(
     assert (fault["kind"], fault["healed"]) == ("damaged", True), fault
     assert fault["digest"] == hashlib.sha256(good).hexdigest()
     assert pack.read_bytes() == good
-    kept = list(demo.nodes["n3"].data_dir.glob("groups/*/damaged/*.pack"))
-    assert [path.read_bytes() for path in kept] == [damaged]
-    assert 'quorepo_scrub_faults_total{group="1",kind="damaged"} 1.0' in demo.metrics("n3")
+    assert [kept.read_bytes() for kept in _set_aside_on_n3(demo) - set_aside] == [damaged]
+    assert _damage_counted_on_n3(demo) == counted + 1
 
-    git("clone", "--quiet", "--bare", demo.url("n3", "kept/repo"), str(tmp_path / "after.git"))
+    git("clone", "--quiet", "--bare", demo.url("n3", path), str(tmp_path / "after.git"))
     git("-C", str(tmp_path / "after.git"), "fsck", "--strict")
 
     pack.unlink()
@@ -75,8 +87,7 @@ def test_verify_repairs_a_damaged_pack_although_its_node_restarts_during_the_che
     demo.kill("n3")
     demo.restart("n3", QUOREPO_STORAGE__SCRUB_BYTES_PER_S="1000")
     demo.wait_until_whole()
-    packs = demo.nodes["n3"].data_dir.glob("groups/1/repositories/*.git/objects/pack/*.pack")
-    pack = max(packs, key=lambda one: one.stat().st_size)
+    pack = _pack_on_n3(demo, path)
     good, _ = _damage(pack)
     slow_pid = demo.nodes["n3"].pid
 

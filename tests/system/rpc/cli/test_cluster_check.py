@@ -11,31 +11,26 @@ import threading
 from http.server import BaseHTTPRequestHandler
 
 import pytest
-from support.demo import Demo
 from support.mock_server import MockServer
+from support.nodes.shared_clusters import ssh_key
 
 import quorepo
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
 
+pytestmark = pytest.mark.any_cluster
+
 ONLY_URL = ("--skip=http", "--skip=grpc")
 
 
-@pytest.fixture(scope="module")
-def demo(tmp_path_factory):
-    key = tmp_path_factory.mktemp("check") / "key"
-    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
-    with Demo(key.with_name("demo"), f"--ssh-key={key}.pub") as demo:
-        yield demo
+@pytest.fixture
+def demo(reused_cluster):
+    return reused_cluster
 
 
 @pytest.fixture
 def client(demo):
-    demo.make_whole()
     with quorepo.Client([one.grpc for one in demo.nodes.values()], token=demo.token) as client:
         yield client
-
-
-pytestmark = pytest.mark.usefixtures("client")
 
 
 def check(demo, *options):
@@ -119,12 +114,12 @@ def at_the_first_small_push(fault):
 
 
 def test_healthy_cluster_passes_at_every_listener_and_the_check_cleans_up(
-    demo, client, monkeypatch
+    demo, client, monkeypatch, tmp_path, tmp_path_factory
 ):
-    home = demo.directory.parent
+    key = ssh_key(tmp_path_factory)
     monkeypatch.setenv(
         "GIT_SSH_COMMAND",
-        f"ssh -F none -i {home}/key -oIdentityAgent=none -oUserKnownHostsFile={home}/hosts "
+        f"ssh -F none -i {key} -oIdentityAgent=none -oUserKnownHostsFile={tmp_path}/hosts "
         "-oStrictHostKeyChecking=accept-new",
     )
     other = client.repositories.create("sound/other")

@@ -15,7 +15,7 @@ from support.grpc_api import Refused
 
 from quorepo.v1 import common_pb2, repository_pb2
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.any_cluster]
 
 PATH = "reads/everywhere"
 MERGE_CHECK = "OperationService/MergeCheck"
@@ -33,9 +33,9 @@ Channels = dict[str, grpc.Channel]
 
 
 @pytest.fixture(scope="module")
-def cluster(shared_cluster) -> Demo:
+def cluster(request, shared_cluster) -> Demo:
     """No test here changes the nodes, so all keep the same ones."""
-    return shared_cluster.get(failures=0)
+    return shared_cluster.get(request.session.testsfailed)
 
 
 @pytest.fixture(scope="module")
@@ -64,6 +64,8 @@ def request_of(name: str, consistency: common_pb2.Consistency) -> Any:
         request.revisions.append(b"main")
     if name == "RepositoryService/ListRepositories":
         request.path_prefix = PATH
+    if name == "RepositoryService/ListDeletedRepositories":
+        request.below = f"{PATH}-deleted"
     request.consistency.CopyFrom(consistency)
     return request
 
@@ -81,6 +83,7 @@ def assert_same(answers):
     urls = [one for one in answers if isinstance(one, repository_pb2.GetRepositoryResponse)]
     for answer in urls:
         answer.http_url = answer.http_url.split("/", 3)[3]
+        answer.ssh_url = answer.ssh_url.split("/", 3)[3]
     assert answers == [answers[0]] * len(answers)
 
 
