@@ -2,6 +2,7 @@
 failures that a test asks for."""
 
 import asyncio
+import functools
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
@@ -24,6 +25,7 @@ from quorepo.storage.disk.lfs_files import store_lfs_files
 from quorepo.storage.errors import CorruptPack, OutcomeUnknown, Rejected, Unavailable
 from quorepo.storage.limits import StorageLimits
 from support.fake_tier import EVICTS, FakeTier
+from support.state.prepared_states import create_state
 
 
 class _OnDisk(DurablePacks):
@@ -52,6 +54,15 @@ class _UnsyncedActions(DiskActions):
 
     def sync(self) -> None:
         pass
+
+
+@functools.cache
+def _first_entry(level: int) -> Entry:
+    """Raises the level as a first leader does, but in 1970: tests may begin in the past."""
+    command = Origin.of_node("node:n1", clock_ms=lambda: 1).command()
+    command.raise_level.level = level
+    data = command.SerializeToString()
+    return Entry(group=0, index=1, term=1, time_ms=1, kind="command", data=data)
 
 
 class FakeCore:
@@ -94,8 +105,11 @@ class FakeCore:
         self.entries: list[Entry] = []
         self.replicated: list[log_pb2.PackAddition] = []
         self._layouts = {group: GroupLayout(data_dir, group) for group in (0, 1)}
-        for layout in self._layouts.values():
-            layout.create()
+        if not self._layouts[0].state_name.exists():
+            self.entries.append(_first_entry(self.first_level))
+            (result,) = create_state(self._layouts[0], self.entries)
+            check_result(result)
+            create_state(self._layouts[1])
         self._stores = {g: StateStore.open(layout) for g, layout in self._layouts.items()}
         self.tier = FakeTier(data_dir)
         self.load, self.renew_leases = self.tier.load, self.tier.renew_leases
@@ -109,21 +123,6 @@ class FakeCore:
             cold=lambda: None,
             votes=lambda group: True,
         )
-
-        if not self._stores[0].applied_index:
-            self._raise_first_level()
-
-    def _raise_first_level(self) -> None:
-        """Raises the level as a first leader does, but in 1970: tests may begin in the past."""
-        command = Origin.of_node("node:n1", clock_ms=lambda: 1).command()
-        command.raise_level.level = self.first_level
-        data = command.SerializeToString()
-        entry = Entry(group=0, index=1, term=1, time_ms=1, kind="command", data=data)
-
-        (result,) = self._stores[0].apply_batch([entry], _UnsyncedActions(self._layouts[0]))
-        assert result is not None
-        check_result(result)
-        self.entries.append(entry)
 
     async def close(self) -> None:
         await self._checks.close()

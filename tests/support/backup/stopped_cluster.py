@@ -8,7 +8,6 @@ from unittest import mock
 
 from click.testing import CliRunner
 
-from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.chain import Chain
@@ -21,7 +20,6 @@ from quorepo.cluster.raft.entries import encode_entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.machine import apply
-from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.internal.v1 import access_pb2, archive_pb2, log_pb2
 from quorepo.rpc.cli.main import root
@@ -30,6 +28,7 @@ from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.limits import StorageLimits
+from support.state.prepared_states import create_state
 from support.state.state_log import REPOSITORY, START_MS, Log, transaction, update
 from support.state.stopped_node import KINDS
 
@@ -97,11 +96,7 @@ class StoppedCluster:
                 for one in log.entries[first - 1 if group else 0 :]:
                     data = encode_entry(KINDS[one.kind], one.time_ms, one.data)
                     journal.append(group, one.index, one.term, data)
-                layout = GroupLayout(disk, group)
-                layout.create()
-                with contextlib.closing(StateStore.open(layout)) as store:
-                    entries = log.entries[: (applied or {}).get(group)]
-                    store.apply_batch(entries, DiskActions(layout))
+                create_state(GroupLayout(disk, group), log.entries[: (applied or {}).get(group)])
         return disk
 
     def archive(self, history):

@@ -1,5 +1,7 @@
 """Log entries for tests of the replicated state: a log per group, commands, pretended packs."""
 
+import contextlib
+import functools
 import hashlib
 import sqlite3
 from collections.abc import Iterable, Sequence
@@ -278,13 +280,22 @@ class RecordingFiles:
             raise self._error
 
 
+@functools.cache
+def _empty_state(group: int) -> bytes:
+    with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        initialize(connection, group)
+        return connection.serialize()
+
+
 class Machine:
     """One group's log applied to a database in memory as it is written."""
 
     def __init__(self, group: int = 1) -> None:
         self.log = Log(group)
         self.connection = sqlite3.connect(":memory:", isolation_level=None)
-        initialize(self.connection, group)
+        with contextlib.closing(sqlite3.connect(":memory:")) as empty:
+            empty.deserialize(_empty_state(group))
+            empty.backup(self.connection)  # `VACUUM INTO` writes no file from a deserialized one
 
     def __enter__(self) -> Machine:
         return self

@@ -22,6 +22,7 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.tombstone_watch import TombstoneWatch
 from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
+from support.state.prepared_states import create_state
 from support.state.state_log import Log
 
 GROUP = 1
@@ -47,7 +48,7 @@ class SweptReplica:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.layout = GroupLayout(folder, GROUP)
-        self.layout.create()
+        create_state(self.layout)
         self.log = Log(GROUP)
         self.log.noop()  # the founding entry, which is in every journal
         self.wanted: frozenset[bytes] = frozenset()

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 from support.backup.archives import ArchivedGroup, failing_after_claim
 from support.every_failpoint import at_every_failpoint
+from support.state.prepared_states import create_state
 from support.state.state_log import REPOSITORY, START_MS, replacement, transaction, update
 from support.state.wrong_rows import change_rows
 
@@ -87,7 +88,7 @@ class Lost:
         with contextlib.closing(Journal.open(disk / "journal")) as journal:
             for entries in (self.directory.log.entries, [*self.group.log.entries, *more]):
                 layout = GroupLayout(disk, entries[0].group)
-                layout.create()
+                create_state(layout)
                 for one in entries:
                     data = encode_entry(COMMAND, one.time_ms, one.data)
                     journal.append(one.group, one.index, one.term, data)
