@@ -1,5 +1,5 @@
 """A process for test_snapshot_staging.py: installs a snapshot, or starts again, and dies where it
-is told. Run as: python snapshot_child.py install|start DIRECTORY."""
+is told. Run as: python snapshot_child.py install|start|nothing DIRECTORY."""
 
 import sys
 from pathlib import Path

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.commands import script
 from support.state.older_state import drop_later_tables
+from support.state.prepared_states import create_state
 from support.state.state_log import REPOSITORY, Log, RecordingFiles, transaction, update
 from support.state.state_log import pack as pretended_pack
 
@@ -40,7 +41,7 @@ def source_state(
 ) -> tuple[Path, peer_pb2.SnapshotManifest, bytes]:
     """A state with a repository of three packs; its copy, the manifest, and its export."""
     layout = GroupLayout(tmp_path / "source", GROUP)
-    layout.create()
+    create_state(layout)
     log = Log(GROUP)
     log.noop(term=2)
     for number, pack in enumerate(PACKS, 1):
@@ -70,7 +71,7 @@ def source_state(
 def receiver(tmp_path: Path) -> GroupLayout:
     """A node with an empty state, a short log, and the packs in quarantine."""
     layout = GroupLayout(tmp_path / "receiver", GROUP)
-    layout.create()
+    create_state(layout)
     for pack in PACKS:
         for path in layout.quarantine_paths(pack.digest):
             path.write_bytes(b"pretended")
@@ -80,7 +81,6 @@ def receiver(tmp_path: Path) -> GroupLayout:
         log = GroupLog(journal, GROUP, votes)
         log.append(b"\x00" + bytes(8) + b"old", 2, 1)
         journal.sync()
-    StateStore.open(layout).close()
     return layout
 
 
@@ -326,6 +326,12 @@ REPAIRS = [n for n in written_out(quorepo.cluster.snapshot.staging) if ".recover
 CHILD = script(Path(__file__).with_name("snapshot_child.py"))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _children_share_their_imports() -> None:
+    """Only a child that is not killed passes its imports on to the later ones."""
+    CHILD.run("nothing", ".")
+
+
 def run_child(tmp_path: Path, what: str, failpoints: str) -> int:
     """Runs `install` or `start_again` in a process of its own."""
     done = CHILD.run(what, tmp_path, environment={ENVIRONMENT_VARIABLE: failpoints}, check=False)
@@ -391,5 +397,6 @@ WORK: dict[str, Callable[[Path], object]] = {
         peer_pb2.SnapshotManifest.FromString((folder / "manifest").read_bytes()),
         folder / "copy.sqlite3",
     ),
+    "nothing": lambda folder: None,
     "start": lambda folder: start_again(GroupLayout(folder / "receiver", GROUP)),
 }

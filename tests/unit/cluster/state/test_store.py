@@ -1,15 +1,13 @@
 """The store: one transaction per batch, files around it, failures that end the process, deaths."""
 
-import os
 import resource
 import signal
 import sqlite3
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
 import pytest
+from support.commands import script
 from support.state.state_log import (
     REPOSITORY,
     Log,
@@ -320,24 +318,13 @@ def test_errors_of_sqlite_tell_whether_a_restart_may_help() -> None:
 
 # ---- real deaths
 
-KILLED = """
-import sys
-from pathlib import Path
-from support.state.state_log import Log, RecordingFiles, pack, transaction, update
-from quorepo.cluster.state.store import StateStore
-from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk.layout import GroupLayout
-layout = GroupLayout(Path(sys.argv[1]), 1)
-layout.create()
-store = StateStore.open(layout)
-log = Log()
-log.noop()
-log.command(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
-store.apply_batch(log.entries, RecordingFiles())
-log.command(transaction(update("refs/heads/main", 2, 1), packs=[pack(2)]))
-log.command(log_pb2.DeleteRepository(repository_id="r" * 32))
-store.apply_batch(log.entries[2:], RecordingFiles())
-"""
+CHILD = script(Path(__file__).with_name("store_child.py"))
+
+
+@pytest.fixture(scope="module")
+def _children_share_their_imports(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Only a child that is not killed passes its imports on to the later ones."""
+    CHILD.run(tmp_path_factory.mktemp("unharmed"))
 
 
 @pytest.mark.parametrize(
@@ -354,22 +341,13 @@ store.apply_batch(log.entries[2:], RecordingFiles())
         ("state.apply.before_retire", 4),
     ],
 )
+@pytest.mark.usefixtures("_children_share_their_imports")
 def test_kill_leaves_the_state_at_a_batch_boundary(
     tmp_path: Path, failpoint: str, applied: int
 ) -> None:
     name, _, hit = failpoint.partition("@")
-    specification = f"{name}=kill@{hit or 1}"
-    done = subprocess.run(
-        [sys.executable, "-c", KILLED, str(tmp_path)],
-        env={
-            **os.environ,
-            "PYTHONPATH": str(Path(__file__).parents[3]),
-            failpoints.ENVIRONMENT_VARIABLE: specification,
-        },
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    environment = {failpoints.ENVIRONMENT_VARIABLE: f"{name}=kill@{hit or 1}"}
+    done = CHILD.run(tmp_path, environment=environment, check=False)
     assert done.returncode == -signal.SIGKILL, done.stderr
     store = StateStore.open(GroupLayout(tmp_path, 1))
     assert store.applied_index == applied

@@ -6,8 +6,6 @@ import os
 import random
 import re
 import signal
-import subprocess
-import sys
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +13,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.commands import script
 from support.repositories.merging import (
     ids,
     merge,
@@ -385,21 +384,7 @@ POINTS = sorted(
         r'failpoint\("(layout.retire_pack[^"]+)"\)', (FOLDER / "disk/layout.py").read_text("utf-8")
     )
 )
-CHILD = """
-import sys
-import zlib
-from quorepo.storage.packs import fast_zlib
-from quorepo.storage.disk.layout import promote_pack, retire_packs
-from quorepo.storage.packs.pack_set import PackSetDescription
-from quorepo.storage.maintenance.maintenance_jobs import Consolidate
-from quorepo.storage.workers.job_frames import decode
-from quorepo.storage.workers.jobs import JobContext
-repository = decode(sys.stdin.buffer.read(), PackSetDescription)
-layout = repository.layout
-pack = Consolidate(frozenset(repository.packs), layout.new_upload()).run(JobContext(repository))
-promote_pack(layout, repository.repository_id, pack.digest)
-retire_packs(layout, [(repository.repository_id, digest) for digest in repository.packs])
-"""
+CHILD = script(Path(__file__).with_name("consolidate_child.py"))
 
 
 @pytest.mark.parametrize("point", POINTS)
@@ -408,14 +393,8 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
     store = PackStore(tmp_path / "data")
     heads = three_commits(store)
     expected = ids(store.packs)
-    died = subprocess.run(
-        [sys.executable, "-c", CHILD],
-        input=encode(store.description()).decode(),
-        env={**os.environ, "QUOREPO_FAILPOINTS": f"{point}=kill"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    repository = encode(store.description()).decode()
+    died = CHILD.run(repository, environment={"QUOREPO_FAILPOINTS": f"{point}=kill"}, check=False)
     assert died.returncode == -signal.SIGKILL, died.stderr
     digests = set(store.digests) | packs_anywhere(store.layout)
     old = PackCache().open(store.layout, store.repository_id, store.digests, store.object_format)
@@ -425,13 +404,7 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
         merged = PackCache().open(store.layout, store.repository_id, [digest], store.object_format)
         assert ids(merged) == expected
     # Whoever comes next does it all again.
-    again = subprocess.run(
-        [sys.executable, "-c", CHILD],
-        input=encode(store.description()).decode(),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    again = CHILD.run(repository, check=False)
     assert again.returncode == 0, again.stderr
     assert len(packs_anywhere(store.layout)) == 4
     store.fsck(*heads)
