@@ -25,11 +25,11 @@ def is_advice(text):
 
 def messages(path):
     """The strings of a module; of its docstrings, only those that become a command's help."""
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    statements = () if path.is_relative_to(ROOT / "rpc/cli") else ast.walk(tree)
-    docstrings = {id(node.value) for node in statements if isinstance(node, ast.Expr)}
-    for node in ast.walk(tree):
-        if isinstance(node, ast.JoinedStr):
+    has_help, docstrings = path.is_relative_to(ROOT / "rpc/cli"), set()
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):  # parents come first
+        if isinstance(node, ast.Expr) and not has_help:
+            docstrings.add(id(node.value))
+        elif isinstance(node, ast.JoinedStr):
             yield "".join(p.value if isinstance(p, ast.Constant) else "it" for p in node.values)
         elif isinstance(node, ast.Constant) and id(node) not in docstrings:
             yield " ".join(str(node.value).split())

@@ -212,7 +212,11 @@ def test_logs_and_counts_match_git(awkward):
 
 def test_counts_merge_bases_and_containing_tips_match_git(awkward):
     chance, history = random.Random(2), History(awkward.objects)
-    reached = {oid: set(awkward.git("rev-list", oid)) for oid in awkward.oids}
+    reached = {}
+    for line in awkward.source.lines("rev-list", "--all", "--parents", "--topo-order", "--reverse"):
+        oid, *parents = map(bytes.fromhex, line.split())
+        reached[oid] = {oid}.union(*(reached[parent] for parent in parents))
+
     for _ in range(100):
         one, other, third = chance.choices(awkward.oids, k=3)
         rest = reached[other] | reached[third]
