@@ -1,6 +1,8 @@
 """C git's own HTTP server, `git http-backend`, on loopback: a source that others import from."""
 
 import contextlib
+import functools
+import socket
 import ssl
 import subprocess
 import threading
@@ -73,7 +75,7 @@ class _Handler(BaseHTTPRequestHandler):
             "REMOTE_ADDR": "127.0.0.1",
         }
         done = subprocess.run(
-            ["git", "http-backend"], env=environment, input=body, capture_output=True, check=False
+            [_cgi_program()], env=environment, input=body, capture_output=True, check=False
         )
         head, _, content = done.stdout.partition(b"\r\n\r\n")
         headers = dict(line.split(": ", 1) for line in head.decode().split("\r\n"))
@@ -84,6 +86,12 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()
             self.wfile.write(content)
+
+
+@functools.cache
+def _cgi_program() -> Path:
+    """The program behind `git http-backend`, which saves a process for each request."""
+    return Path(git("--exec-path").stdout.strip(), "git-http-backend")
 
 
 @contextlib.contextmanager
@@ -101,11 +109,12 @@ def backend(root: Path, tls: ssl.SSLContext | None = None) -> Iterator[Backend]:
         )
         found = Backend(root, f"localhost:{port}", "https")
     handler.backend = found  # type: ignore[attr-defined]
-    thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
+    thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()
     try:
         yield found
     finally:
+        server.socket.shutdown(socket.SHUT_RDWR)  # wakes the thread before its next poll
         server.shutdown()
         server.server_close()
         thread.join()
