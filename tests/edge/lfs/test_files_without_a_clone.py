@@ -4,16 +4,18 @@ git with git-lfs is the oracle.
 """
 
 import base64
+import copy
 import io
 import json
 import os
+import shutil
 import tarfile
 
 import pytest
 from support.cli import runner
 from support.edge import TOKEN
 from support.git import git
-from support.git_lfs import ATTRIBUTES, LfsTree
+from support.git_lfs import ATTRIBUTES, LfsTree, held
 from support.lfs_http import Lfs
 from support.lfs_pointers import WITHOUT_FILES, pointer
 from support.load.operators import ADA
@@ -42,24 +44,48 @@ FILES = {
 }
 
 
-@pytest.fixture
-def tree(api, path, tmp_path):
-    """A work tree whose `main` is pushed."""
-    made = LfsTree(tmp_path / "tree")
-    made.git("remote", "add", "origin", api.under_test.url(path))
+@pytest.fixture(scope="module")
+def clean_original(tmp_path_factory):
+    made = LfsTree(tmp_path_factory.mktemp("clean") / "tree")
     made.commit("files", FILES)
-    made.git("push", "origin", "main")
+    return made
+
+
+@pytest.fixture(scope="module")
+def dirty_original(clean_original, tmp_path_factory):
+    made = copied(clean_original, tmp_path_factory.mktemp("dirty"))
+    blob = add_raw(made, "old.bin", b"raw\n")
+    made.git("update-index", "--add", "--cacheinfo", f"100644,{blob},old/x.bin")
+    made.git("commit", "--message=raw")
+    return made
+
+
+def copied(original, folder):
+    made = copy.copy(original)
+    made.path = shutil.copytree(original.path, folder / "tree")
+    return made
+
+
+def pushed_copy(original, server, path, folder):
+    """Uploads the LFS files itself, which is cheaper than git-lfs's hook."""
+    made = copied(original, folder)
+    for content in held(made.path / ".git"):
+        Lfs(server.address, path).upload(content)
+    made.git("remote", "add", "origin", server.url(path))
+    made.git("push", "--no-verify", "origin", "main")
     return made
 
 
 @pytest.fixture
-def dirty(tree):
+def tree(clean_original, api, path, tmp_path):
+    """A work tree whose `main` is pushed."""
+    return pushed_copy(clean_original, api.under_test, path, tmp_path)
+
+
+@pytest.fixture
+def dirty(dirty_original, api, path, tmp_path):
     """The same, with `old.bin` and `old/x.bin` in git itself, as without git-lfs."""
-    blob = add_raw(tree, "old.bin", b"raw\n")
-    tree.git("update-index", "--add", "--cacheinfo", f"100644,{blob},old/x.bin")
-    tree.git("commit", "--message=raw")
-    tree.git("push", "origin", "main")
-    return tree
+    return pushed_copy(dirty_original, api.under_test, path, tmp_path)
 
 
 @pytest.fixture

@@ -87,11 +87,11 @@ def test_migration_script_rerun_prints_failed_for_a_repository_renamed_on_the_se
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
 @pytest.mark.parametrize("converts", [False, True], ids=["copied", "converted"])
 def test_documented_mirror_clone_migration_transfers_lfs_files(
-    api, run, path, tmp_path, version, converts, object_format
+    api, client, run, path, tmp_path, version, converts, object_format
 ):
     server, tree = api.under_test, LfsTree(tmp_path / "tree", version, object_format=object_format)
     for name in (path, f"{path}-old"):
-        run(f"quorepo repo create {name} --object-format {object_format}", ".")
+        client.repositories.create(name, object_format=object_format)
     tree.commit("first", {"a.bin": b"in LFS", "cover.psd": b"in git"})
     tree.git("push", server.url(f"{path}-old"), "main")
     done = run(block("lfs migrate" if converts else '--all "$NEW_URL"\n'), "folder")

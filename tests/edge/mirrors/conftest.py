@@ -40,15 +40,20 @@ def _running(api):
             yield
 
 
+def one_commit(work):
+    work.commit("first", {"a": "a"})
+    work.git("tag", "--annotate", "--message=one", "v1")
+    work.git("branch", "topic")
+
+
 class Old:
     """The other server's repository with a work tree, and the path of its mirror."""
 
     def __init__(self, api, client, path, served, object_format="sha1"):
         self.client, self.path, self.served = client, path, served
         self.work = work = WorkTree(served.root / object_format, object_format=object_format)
-        self.first = work.commit("first", {"a": "a"})
-        work.git("tag", "--annotate", "--message=one", "v1")
-        work.git("branch", "topic")
+        work.fill(one_commit)
+        self.first = work.head()
         self.bare = Path(f"{work.path}.git")
         bare_clone(work.path, self.bare)
         self.url, self.here = served.url(self.bare.name), api.under_test.url(path)

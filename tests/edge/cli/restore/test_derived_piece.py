@@ -5,7 +5,7 @@ import time
 import pytest
 from support.backup.archives import flip_byte
 from support.backup.lost_cluster import NewNode
-from support.git import clone
+from support.git import clone, git
 
 from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
 from quorepo.cluster.backup.restore import installing
@@ -14,13 +14,22 @@ from quorepo.storage.git.tables import roots
 from quorepo.storage.git.tables.commit_graph import GRAPH_OBJECTS_MIN
 
 
+def root_commit(work, branch, files):
+    """Creates a branch without writing its files to the work tree, and returns the commit's id."""
+    stream = f"commit refs/heads/{branch}\ncommitter A <a@example.com> now\ndata 0\n"
+    for name, text in files.items():
+        stream += f"M 100644 inline {name}\ndata {len(text)}\n{text}\n"
+    git("fast-import", "--quiet", "--date-format=now", cwd=work.path, stdin=stream.encode())
+    return work.git("rev-parse", branch).stdout.strip()
+
+
 @pytest.fixture
 def tips(site, work, path):
     """One closed pack with two roots, the branches `main` and `secret`."""
     mark = time.time_ns()  # no other test pushes this pack
-    main = work.commit("large", {f"{n}": f"{mark} {n}" for n in range(GRAPH_OBJECTS_MIN)})
-    work.git("checkout", "--orphan", "secret")
-    secret = work.commit("secret", {"secret": "secret"})
+    files = {f"{n}": f"{mark} {n}" for n in range(GRAPH_OBJECTS_MIN)}
+    main = root_commit(work, "main", files)
+    secret = root_commit(work, "secret", files | {"secret": "secret"})
     site.push(work, path, "main", "secret")
     site.moment()
     return main, secret
