@@ -99,8 +99,9 @@ def test_long_negotiation_and_partial_clone_succeed(
         work.commit(f"shared {number}", {f"f{number}": f"{number}\n"})
     through.git("push", address(path), "main", cwd=work.path)
     target = clone(api.under_test.url(path), tmp_path / "clone")
-    for number in range(200):
-        git("commit", "--quiet", "--allow-empty", f"--message=own {number}", cwd=target)
+    own = "commit refs/heads/main\ncommitter A <a@example.com> now\ndata 0\n"
+    stream = f"{own}from {work.head()}\n" + own * 199
+    git("fast-import", "--quiet", "--date-format=now", cwd=target, stdin=stream.encode())
     theirs = work.commit("theirs")
     through.git("push", address(path), "main", cwd=work.path)
     through.git("fetch", "--quiet", address(path), "main", cwd=target)
@@ -480,6 +481,7 @@ def test_a_client_that_never_reads_holds_bounded_memory(
 ) -> None:
     """Of an answer of 32 MiB little is sent while nobody takes it, and the stream ends."""
     monkeypatch.setattr("quorepo.rpc.edge.grpc.calls.interceptor._WRITE_TIMEOUT_S", 0.5)
+    work.git("config", "core.compression", "0")
     work.commit("large", {"large.bin": random_bytes(32 * 1024 * 1024)})
     oid = work.head()
     work.git("push", "--quiet", api.under_test.url(path), "main")

@@ -111,6 +111,7 @@ def test_git_shows_413_for_a_push_with_an_oversized_content_length(
     strict.do(
         strict.edge.writes.repositories.create(path, origin=strict.edge.base.origins.new("admin"))
     )
+    work.git("config", "core.compression", "0")
     work.commit("large", {"noise.bin": random.Random(5).randbytes(20_000_000)})
     refused = work.git(
         "-c", "http.postBuffer=100000000", "push", strict.url(path), "main", check=False
@@ -134,6 +135,7 @@ def test_oversized_chunked_push_is_refused_with_the_name_of_the_limit(
 def test_a_wrong_token_stops_a_large_push_at_once(
     strict: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
+    work.git("config", "core.compression", "0")
     work.commit("large", {"noise.bin": random.Random(7).randbytes(5_000_000)})
     refused = work.git("push", strict.url(path, token="wrong"), "main", check=False)
     assert "Authentication failed" in refused.stderr

@@ -79,6 +79,7 @@ def test_client_that_never_reads_times_out_and_its_response_file_is_removed(
     """limits.request_idle_s"""
     (tmp_path / "n").mkdir()
     with edge_of_one_place(tmp_path, request_idle_s=0.5, fetch_cache_bytes_max=0) as server:
+        work.git("config", "core.compression", "0")
         oid = work.commit("large", {"noise": random.Random(1).randbytes(12 * MIB)})
         work.git("push", "--quiet", server.url("r"), "main")
         given_up = server.edge.base.metrics.fetches.labels("clone", "cancelled")._value

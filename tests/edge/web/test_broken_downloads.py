@@ -38,9 +38,9 @@ class Stored:
         if kind == "lfs":
             Lfs(server.address, path).upload(self.content)
         text = pointer(self.content) if kind == "lfs" else self.content
-        work.commit("one", {".gitattributes": "file filter=lfs\n" * (kind == "lfs"), "file": text})
         # Only the checksum at the end of an uncompressed zlib stream shows a flipped bit.
-        work.git("-c", "core.compression=0", "repack", "-adF")
+        work.git("config", "core.compression", "0")
+        work.commit("one", {".gitattributes": "file filter=lfs\n" * (kind == "lfs"), "file": text})
         work.git("push", server.url(path), "main")
         self.is_lfs = kind == "lfs"
         take_unreadable(self.layout)
