@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import random
 import re
 import shutil
 import uuid
@@ -36,7 +37,8 @@ class OldCommits:
 
     def __init__(self, cluster, folder):
         work = WorkTree(folder / "old-commits")
-        root = work.commit("root")
+        # An automatic prune, as after a jump of the clock, ignores so small a share of old commits.
+        root = work.commit("root", {"ballast": random.Random(0).randbytes(200_000)})
         self.oids = {}
         for branch, names in (("a", ("parent", "job", "child")), ("b", ("sibling",))):
             work.git("switch", "--quiet", "--create", branch, root)
@@ -127,7 +129,7 @@ class Mover(Keeper):
     def _push_during_move(self, old, new, branch):
         """Follows only once a refusal names the new path, because a push would create it."""
         name = self._chance.choice(_REPOSITORIES)
-        oid, path = self._work.commit(self.last, {"moving": self._some_content()}), old + name
+        oid, path = self._work.commit(self.last, {"moving": f"{new} {branch}"}), old + name
 
         def attempt():
             nonlocal path
