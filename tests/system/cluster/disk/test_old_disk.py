@@ -39,15 +39,19 @@ def test_old_disk_of_a_replaced_replica_is_refused(
     demo.kill(lost)
     shutil.rmtree(data_dir)
     shutil.move(tmp_path / "old-disk", data_dir)
+    earlier = {name: len(log_of(demo, name)) for name in demo.nodes}  # other tests' lines
     demo.restart(lost)
+
+    def count(name: str, words: str) -> int:
+        return log_of(demo, name)[earlier[name] :].count(words)
 
     others = [name for name in demo.nodes if name != lost]
     eventually(
-        lambda: log_of(demo, lost).count("was removed from this cluster and never comes back") >= 2,
+        lambda: count(lost, "was removed from this cluster and never comes back") >= 2,
         timeout_s=40, what=f"{lost} is told why by both others",
     )  # fmt: skip
     for name in others:
-        assert "was removed from this cluster" in log_of(demo, name)
+        assert count(name, "was removed from this cluster")
     assert not serves(url)
     work.commit("without the old disk")
     work.git("push", "--quiet", demo.url(others[0], path), "main")
