@@ -82,8 +82,8 @@ def evict_pack(folder: Path, digest: bytes, opened: contextlib.ExitStack) -> Non
 
 def _holds_data(folder: Path) -> bool:
     """Returns whether a repository's folder has any file but its settings."""
-
-    def fail(error: OSError) -> None:
-        raise error
-
-    return any(set(names) - _SETTINGS for _, _, names in os.walk(folder, onerror=fail))
+    with os.scandir(folder) as entries:  # `os.walk` would list all packs for each one that goes
+        return any(
+            _holds_data(Path(entry)) if entry.is_dir() else entry.name not in _SETTINGS
+            for entry in entries
+        )

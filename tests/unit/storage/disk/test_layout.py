@@ -221,6 +221,31 @@ def test_pack_eviction_raises_and_deletes_nothing_if_the_pack_folder_cannot_be_l
     assert pack.exists()
 
 
+def test_pack_eviction_does_not_list_all_other_packs(layout, monkeypatch) -> None:
+    folder = layout.repository(new_repository(layout))
+    for number in range(100):
+        (folder / f"objects/pack/pack-{number:064x}.pack").touch()
+    listed, scandir = [], os.scandir
+
+    class Noting(contextlib.ExitStack):
+        def __init__(self, path):
+            super().__init__()
+            self.entries = self.enter_context(scandir(path))
+
+        def __iter__(self):
+            return self
+
+        def __next__(self):
+            listed.append(entry := next(self.entries))
+            return entry
+
+    monkeypatch.setattr(os, "scandir", Noting)
+    with contextlib.ExitStack() as opened:
+        evict_pack(folder, bytes(32), opened)
+
+    assert sum(entry.name.endswith(".pack") for entry in listed) == 1
+
+
 def test_retiring_a_repository_again_raises_and_keeps_packs_if_they_cannot_be_listed(
     layout, monkeypatch
 ) -> None:
