@@ -31,6 +31,7 @@ _REQUEST_BYTES_MAX = 4 * 1024 * 1024  # of one message; a node refuses more with
 _NEXT_NODE_DELAY_S = 0.02
 _DELAY_S_FIRST = 0.1
 _DELAY_S_MAX = 2.0
+_ANSWER_S = 2.0  # a refused write is retried only with this much time left, or its outcome is lost
 # Answers to a retry that also reveal the outcome of the previous attempt.
 _SETTLES_OUTCOME = (
     AlreadyExists,
@@ -74,6 +75,7 @@ class Attempts:
         """
         self._deadline = time.monotonic() + timeout_s
         self._attempt_timeout_s = attempt_timeout_s
+        self._answer_s = min(_ANSWER_S, timeout_s / 4)
         self._nodes = nodes
         self.request_id = request_id
         self.changes = changes or bool(request_id)
@@ -132,7 +134,8 @@ class Attempts:
         elif error.reason != "TRANSPORT" and not uncertain:
             self._refusal = error
         delay_s = self._delay_s(error)
-        if delay_s >= self.time_left_s():
+        needed_s = self._answer_s if self.changes and self._certainty.is_certain() else 0.0
+        if delay_s + needed_s >= self.time_left_s():
             raise self.final_error(error) from error
         return delay_s
 

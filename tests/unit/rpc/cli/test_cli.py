@@ -175,7 +175,7 @@ def test_each_api_error_has_its_exit_code_and_message(
     run: Run, stub: Stub, error: QuorepoError, code: int, words: str
 ) -> None:
     stub.error = error
-    result = run("repo", "create", "x", "--timeout", "1")
+    result = run("repo", "create", "x", "--timeout", "2")
     assert result.exit_code == code
     assert words in result.stderr
     assert result.stdout == ""
