@@ -1,6 +1,6 @@
 """No client stays at a node that a balancer has dropped, and what runs there finishes.
 
-system/deploy/test_running_clients.py has real nodes, HAProxy and more kinds of clients.
+system/balancer/test_running_clients.py has real nodes, HAProxy and more kinds of clients.
 """
 
 import asyncio

@@ -31,7 +31,7 @@ def test_wildcard_in_a_suite_pattern_selects_only_the_matching_test_ids():
 def test_ci_sample_includes_every_suite_that_has_quick_tests():
     found = map(suites.suites_in, TESTS)
     sampled = {name for names in found if "sample" in names for name in names}
-    assert SUITES.keys() - sampled == {"unit", "edge", "hosts", "machines"}
+    assert SUITES.keys() - sampled == {"unit", "edge", "balancer", "hosts", "machines"}
 
 
 def test_make_test_runs_a_test_for_each_documented_guarantee():
