@@ -5,7 +5,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { createClient, CommitFilesRequest_Kind as Kind } from "quorepo";
 
 const repository = process.argv[2];
-const client = createClient({ endpoints: ["https://git.example.com:7420"], token: process.env.QUOREPO_TOKEN });
+const endpoints = ["https://git.example.com:7420"];
+const client = createClient({ endpoints, token: process.env.QUOREPO_TOKEN, timeoutMs: 60_000 });
 
 async function watch() {
   for (let cursor; ; ) {
