@@ -114,3 +114,8 @@ def test_verify_show_fails_for_a_member_that_has_never_finished_a_verification(
 
 def test_verify_with_no_wait_exits_0_once_the_verification_has_started(verify):
     assert verify(running(0), options=["--no-wait"])[::2] == (0, 1)
+
+
+def test_verify_with_no_wait_fails_if_no_pass_has_started_and_a_member_has_finished_none(verify):
+    code, document, _ = verify(idle(0), options=["--no-wait"])
+    assert (code, document["unreachable"]) == (3, ["n2"])

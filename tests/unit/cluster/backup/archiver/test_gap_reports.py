@@ -180,6 +180,30 @@ def test_log_gap_left_by_a_former_leader_during_a_base_backup_is_reported(leader
     assert leader.gaps() == ["info"]
 
 
+def test_check_before_a_base_backup_reports_no_log_gap_that_begins_after_the_base(leader):
+    leader.play("upload base push upload")
+    index, led = leader.node.read_index(1), leader.archiver._led[1]
+    leader.compaction()
+    successor = leader.node.lead()
+    successor.view.applied_index = leader.node.read_index(1)
+    successor.upload()
+
+    led._check_log(index)
+    assert not led.progress().gap
+    led._check_log(index + 1)
+    assert "never archived" in led.progress().gap
+
+
+@pytest.mark.parametrize(("first_index", "span"), [(2, "moments before"), (3, "moments from")])
+def test_gap_report_has_a_start_time_only_if_the_gap_begins_after_the_checked_entries(
+    leader, archive, first_index, span
+):
+    leader.play("push upload base")
+    led = leader.archiver._led[1]
+    led._note_hole(ArchivedLog(archive, 1, 1).gap(first_index, 5))
+    assert span in led.progress().gap
+
+
 def test_base_backups_stop_recording_a_log_gap_once_its_reporting_period_ends(
     leader, archive, monkeypatch
 ):

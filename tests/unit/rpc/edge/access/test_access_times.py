@@ -5,6 +5,7 @@ import random
 import pytest
 from support.state.state_log import Machine
 
+from quorepo.cluster.state.lookups import access_events
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
@@ -113,6 +114,19 @@ def test_time_since_when_a_user_can_read_is_never_earlier_than_the_true_time(
                     assert found_ms == true_ms, seed
                 elif true_ms and found_ms:
                     assert found_ms >= true_ms, seed
+
+
+def test_event_that_a_cut_deletes_after_it_was_found_has_the_time_of_the_cut():
+    with Site() as site:
+        site.grant("ann", "app", "read")
+        index = site.rows(access_events.first, [("ann", "grant read", "app")], 0)
+        site.log.now_ms += DAY_MS
+        last_ms = site.log.now_ms
+        site.grant("ann", "app", "write")
+        site.log.now_ms += 100 * DAY_MS
+        site.apply(log_pb2.CutHistory(before_ms=last_ms + DAY_MS))
+
+        assert site.rows(access_events.time_ms_at, index) == last_ms
 
 
 HISTORIES = {
