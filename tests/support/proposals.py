@@ -13,6 +13,7 @@ from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from support.bare_edge import STORAGE
+from support.lfs_pointers import oid as lfs_oid
 from support.repositories.packing import PackWriter, commit, object_id, tree
 
 ADMIN = Identity("admin")
@@ -65,6 +66,11 @@ async def proposed(node, resource, *changes, by=ADMIN, brings=None, marks=(), **
 def store(node, proposal):
     command = transaction_command(proposal, Verdict(proposal.changes, {}))
     node.apply(STORAGE, transaction=command.transaction)
+
+
+def add_lfs_file(node, resource, content=b"another"):
+    files = [{"oid": lfs_oid(content), "size": len(content)}]
+    node.apply(STORAGE, add_lfs_files={"repository_id": resource.repository_id, "files": files})
 
 
 async def check(node, *arguments, **named):

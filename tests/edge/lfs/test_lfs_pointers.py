@@ -98,6 +98,11 @@ def test_first_push_with_missing_lfs_files_requires_allow_missing_lfs(
     assert repository.push(WITHOUT_FILES, "main") == ""
 
 
+def test_refusal_names_ten_missing_files_and_counts_the_rest(repository):
+    repository.commit("main", *(b"%d" % number for number in range(12)))
+    assert "'main/7.bin' and 2 more;" in repository.push("main")
+
+
 def test_allow_missing_lfs_does_not_bypass_file_locks(client, path, repository, work):
     repository.add("main", b"here")
     work.commit("lost", {"lost.bin": pointer(b"lost")})

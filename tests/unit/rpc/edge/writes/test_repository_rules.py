@@ -10,16 +10,19 @@ from support.proposals import ADMIN, Commit, proposed, store
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.internal.v1.log_pb2 import ForkRepository, SetHead
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.ref_patterns import DEFAULT_BRANCH_LEVEL
 from quorepo.rpc.edge.callbacks.callback_sender import CallbackResponse
 from quorepo.rpc.edge.callbacks.records import record_of
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Identity, Limit, RefLimit
+from quorepo.rpc.edge.writes.repository_rules import head_command
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused
 from quorepo.storage.errors import PermissionDenied, RepositoryNotFound, Unavailable
 from quorepo.v1.callback_pb2 import Callback
 
 MAIN, TOPIC = b"refs/heads/main", b"refs/heads/topic"
+UNBORN = b"refs/heads/unborn"
 FIRST = Commit(b"first")
 DETACHED = {"detached_oid": FIRST.oid}
 ONLY_BOSS = {"pushers": ["boss"]}
@@ -139,6 +142,53 @@ async def test_moving_head_off_a_protected_branch_needs_the_right_to_change_that
     ]:
         node.rule("team/", "main", **fields)
         assert (await check_head(node, app, any_old=True, **target)).any_old
+
+
+async def test_repositorys_admin_switches_the_default_branch_under_its_rule_but_no_mirror_does(
+    node, app
+):
+    node.rule(app, ":default", no_delete=True)
+    await check_head(node, app, node.user("admin", app), branch=TOPIC, any_old=True)
+
+    mirror = Identity("admin", mirror=node.mirror(app))
+    with pytest.raises(RefsRefused, match="and no mirror"):
+        await check_head(node, app, mirror, branch=TOPIC, any_old=True)
+
+
+async def test_writer_cannot_move_a_detached_head_under_a_default_branch_rule(node, app):
+    node.rule("team/", ":default", no_delete=True)
+    set_head(node, app, **DETACHED)
+    writer = node.user("write", app)
+
+    for target in (DETACHED, {"branch": TOPIC}):
+        with pytest.raises(RefsRefused, match="another default branch"):
+            await check_head(node, app, writer, any_old=True, **target)
+
+
+async def test_writer_switches_an_unborn_default_branch_only_to_no_unchecked_commit(node, app):
+    node.rule("team/", ":default", max_file_bytes=1)
+    set_head(node, app, branch=UNBORN)
+    writer = node.user("write", app)
+
+    await check_head(node, app, writer, branch=UNBORN + b"-too", any_old=True)
+    for target, reason in [({"branch": TOPIC}, "another default branch"), (DETACHED, "detaching")]:
+        with pytest.raises(RefsRefused, match=reason):
+            await check_head(node, app, writer, any_old=True, **target)
+
+
+async def test_default_branch_switch_pins_the_revision_only_under_a_rule_for_refs(node, app):
+    set_head(node, app, branch=UNBORN)
+    writer, origin = node.user("write", app), Origin.of_node("test")
+
+    node.rule("team/", ":default", sign_commits=True)
+    change = await check_head(node, app, writer, branch=TOPIC, any_old=True)
+    assert not change.HasField("judged_counter")
+    assert head_command(origin, change).level < DEFAULT_BRANCH_LEVEL
+
+    node.rule("team/", ":default", no_delete=True)
+    change = await check_head(node, app, writer, branch=TOPIC, any_old=True)
+    assert change.judged_counter == (await view_of(node, app)).row.counter
+    assert head_command(origin, change).level == DEFAULT_BRANCH_LEVEL
 
 
 @pytest.mark.parametrize("check", [check_head, ask_about_head])
@@ -279,6 +329,16 @@ async def test_a_rename_stops_if_its_callbacks_change_meanwhile(node, app, recei
         await rename(node, app)
 
 
+async def test_a_rename_stops_if_a_folder_protects_its_refs_meanwhile(node, app, receiver):
+    user = node.user("write", "team/")
+    node.grant(user.user, "admin", app)
+    add_callback(node, "team/", renames=True)
+    receiver.meanwhile = lambda: node.rule("team/", "main", no_delete=True)
+
+    with pytest.raises(PermissionDenied, match="because of rule 'main'"):
+        await rename(node, app, "team/other", user)
+
+
 async def test_folder_move_skips_the_rules_and_callbacks_that_move_with_it(node, app, receiver):
     async def depends_on_refs(**more):
         with request(node) as (rules, origin):
@@ -388,6 +448,28 @@ async def test_a_partial_fork_checks_and_shows_only_the_chosen_refs(node, app, r
     receiver.allows = False
     with pytest.raises(RefsRefused):
         await fork(node, app, only=["topic"])
+
+
+async def test_fork_with_another_default_branch_is_checked_again_by_the_rule_for_that(node, app):
+    node.rule("/", "topic", max_file_bytes=1)
+    await fork(node, app, only=["topic"])
+
+    node.rule("/", ":default", max_file_bytes=1)
+    await fork(node, app)
+    with pytest.raises(RefsRefused, match=":default"):
+        await fork(node, app, only=["topic"])
+
+
+async def test_new_default_branch_rule_above_both_stops_only_a_fork_with_another_head(node, app):
+    with request(node) as (rules, origin):
+        view = await view_of(node, app)
+        whole = await rules.check_fork(origin, view, "new/app", ())
+        partial = await rules.check_fork(origin, view, "new/app", ["topic"])
+
+    node.rule("/", ":default", max_file_bytes=1)
+    whole(ForkRepository())
+    with pytest.raises(Unavailable):
+        partial(ForkRepository())
 
 
 async def test_detached_head_is_copied_and_checked_only_in_a_full_fork(node, app, receiver):

@@ -1,14 +1,14 @@
 """The gate alone, without the guard before it and apply after it."""
 
 import asyncio
+import dataclasses
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 from support.bare_edge import STORAGE, bare_edge
-from support.lfs_pointers import oid as lfs_oid
 from support.lfs_pointers import pointer
-from support.proposals import Commit, check, proposed, refused, store
+from support.proposals import Commit, add_lfs_file, check, proposed, refused, store
 from support.state.state_log import pack as pretended_pack
 
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK
@@ -20,6 +20,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Identity, Limit
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE
+from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.storage.errors import (
     PermissionDenied,
     RepositoryNotFound,
@@ -80,11 +81,6 @@ def callback(node):
     node.edge.external.sender.ask = ask
     node.policy(CALLBACK, "team/", "", record_of(Callback(), "secret"))
     return callback
-
-
-def add_lfs_file(node, resource, content=b"another"):
-    files = [{"oid": lfs_oid(content), "size": len(content)}]
-    node.apply(STORAGE, add_lfs_files={"repository_id": resource.repository_id, "files": files})
 
 
 def token(*actions):
@@ -250,6 +246,49 @@ async def test_concurrent_prune_forces_reverification_only_for_checks_that_read_
             await node.edge.checks.gate.check(proposal)
     assert MAIN in (await node.edge.checks.gate.check(deletion)).refused
     assert not (await node.edge.checks.gate.check(unprotected)).refused
+
+
+async def test_retry_is_not_checked_again_and_its_early_check_refuses_nothing(node, app):
+    node.rule(app, "main", no_delete=True)
+    proposal = await proposed(node, app, DELETION)
+    first_attempt = {"repository_id": app.repository_id, "description": "any stored result"}
+    node.apply(STORAGE, proposal.origin, update_repository=first_attempt)
+    gate = node.edge.checks.gate
+
+    assert (await gate.check(proposal)).refused == {MAIN: REFUSED_BEFORE}
+    assert not (await gate.check(dataclasses.replace(proposal, is_early=True))).refused
+
+
+async def test_early_check_leaves_out_callbacks_and_lfs_files(node, app, callback):
+    add_lfs_file(node, app)
+    change = creation(TOPIC, WITH_POINTER)
+
+    assert not await refused(node, app, change, brings=WITH_POINTER, is_early=True)
+    assert not callback.refs
+
+
+# ---- the default branch
+
+
+async def test_default_branch_rule_covers_only_the_branch_that_becomes_the_default(node, app):
+    node.rule("team/", ":default", max_push_bytes=1)
+    node.rule("team/", "release", pushers=["nobody"])
+    new, both = node.reserve("team/new"), (creation(TOPIC), creation(MAIN))
+    no_main = RefChange(MAIN, None, None, any_old=True)
+
+    assert await refused(node, new, *both, brings=FIRST) == {MAIN}
+    assert await refused(node, new, *both, brings=FIRST, head=TOPIC) == {TOPIC}
+    assert await refused(node, new, no_main, creation(TOPIC), brings=FIRST) == {TOPIC}
+    assert await refused(node, app, FORWARD, creation(TOPIC), brings=SECOND, head=TOPIC) == {MAIN}
+
+
+async def test_only_a_pusher_of_the_default_branch_creates_the_first_branches(node, app):
+    node.rule("team/", ":default", pushers=["nobody"])
+    both = creation(TOPIC), creation(OTHER)
+
+    for new in (node.reserve("team/new"), node.create("team/empty")):
+        assert await refused(node, new, *both, brings=FIRST) == {TOPIC, OTHER}
+    assert not await refused(node, app, *both)
 
 
 # ---- what a write costs
