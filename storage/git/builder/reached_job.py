@@ -172,5 +172,5 @@ class FindReached(Job[dict[bytes, bool]]):
         spend = _time_limit(self.walk_s)
         with contextlib.suppress(_TimeIsUp):
             for oid in self.oids:
-                verdicts[oid] = oid in verdicts or reached.walks.has(oid, spend)
+                verdicts[oid] = reached.walks.has(oid, spend)  # at once if it is confirmed
         return verdicts
