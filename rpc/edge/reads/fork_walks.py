@@ -21,8 +21,7 @@ from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.maintenance.odd_pointers import FindOddPointers
 from quorepo.storage.packs.pack_set import PackSetDescription
-from quorepo.storage.packs.packfile import BLOB, TREE
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, charge, run_with_budget
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget
 from quorepo.storage.processes.tasks import log_failure, shielded
 from quorepo.storage.workers.jobs import Job
 
@@ -194,22 +193,16 @@ class ForkWalks:
 
         return await self._inline_or_with_walks(view, find)
 
-    async def unreached(
-        self, view: RepositoryView, oids: Collection[bytes], *, with_contents: bool = False
-    ) -> set[bytes]:
-        """Returns the commits and tags among `oids` that are in a fork's packs, but were never
-        reachable from its refs; with `with_contents` also such trees and blobs.
+    async def unreached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+        """Returns those `oids` that are in a fork's packs, but were never reachable from its
+        refs.
         """
         if not view.row.forked_from or not oids:
             return set()
 
         def find() -> set[bytes]:
-            packs, guarded = view.packs, set()
-            for oid in oids:
-                charge(0)
-                if oid in packs and (with_contents or packs.object_type(oid) not in (TREE, BLOB)):
-                    guarded.add(oid)
-            return guarded - self._reads.forks.reached(view, guarded)
+            stored = stored_among(view, oids)
+            return stored - self._reads.forks.reached(view, stored)
 
         return await self._inline_or_with_walks(view, find)
 
@@ -220,7 +213,7 @@ class ForkWalks:
         Pushed objects are allowed because a restore and a push in parts send their objects first
         and set refs later.
         """
-        found = await self.unreached(view, oids, with_contents=True)
+        found = await self.unreached(view, oids)
         if not found:
             return found
         digests = await self._reads.states.in_group(

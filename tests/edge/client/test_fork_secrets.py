@@ -18,6 +18,7 @@ from support.grpc_api import serving_api
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.reads import fork_walks, forks
+from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.objects.pack_entries import encode_header
 from quorepo.storage.packs.packfile import BLOB, COMMIT, REF_DELTA, TAG, TREE, TYPE_NAMES
 from quorepo.types import FileAction, RefUpdate, Signature
@@ -291,6 +292,30 @@ def test_push_splits_a_long_reachability_walk_into_short_jobs(
     assert api.under_test.uploads() == []
 
 
+def test_a_walk_that_outlasts_the_worker_timeout_is_refused_and_can_be_repeated(
+    client, source, path, monkeypatch
+):
+    client.repositories.fork(SOURCE, path)
+    secret, days_s = source.oid("gone:key"), itertools.count(step=86_400)
+    with monkeypatch.context() as patch:
+        patch.setattr(fork_walks, "time", types.SimpleNamespace(monotonic=lambda: next(days_s)))
+        with pytest.raises(errors.ApiError, match=r"longer than limits\.worker_timeout_s"):
+            client.blobs.get(path, secret)
+    assert found(client, path, secret) == [""]
+
+
+def test_a_job_in_a_fork_that_is_unavailable_for_another_cause_is_not_repeated(
+    api, client, source, path
+):
+    async def without_a_worker(_values):
+        raise Unavailable("no worker is free")
+
+    node = api.under_test
+    view = node.do(node.edge.replica.reads.open(client.repositories.fork(SOURCE, path).path))
+    with pytest.raises(Unavailable, match="no worker is free"):
+        node.do(node.edge.access.fork_walks.with_ref_values(view, without_a_worker))
+
+
 def test_fetch_ref_splits_a_long_reachability_walk_into_short_jobs(
     client, source, path, short_jobs
 ):
@@ -314,6 +339,8 @@ def test_objects_that_a_writer_sent_earlier_can_get_a_ref(client, source, fork):
     assert "ok refs/tags/taken" in push(client, fork, source.old, pack)
     client.refs.update(fork, [RefUpdate("refs/heads/later", oid, expected_oid=None)])
     assert found(client, fork, oid) == [oid]
+    with pytest.raises(errors.NotFound):  # that push excuses no inherited object
+        client.refs.update(fork, [RefUpdate("refs/heads/new", source.secret, expected_oid=None)])
 
 
 def test_fetch_negotiation_acknowledges_no_commit_that_the_forks_refs_never_reached(
@@ -325,6 +352,18 @@ def test_fetch_negotiation_acknowledges_no_commit_that_the_forks_refs_never_reac
 
     assert source.secret in common(SOURCE)
     assert common(fork).split() == [source.old]
+
+
+def test_fetch_negotiation_acknowledges_no_tree_or_file_that_the_forks_refs_never_reached(
+    client, source, fork
+):
+    reached = [source.oid("main:"), source.oid("main:README")]
+    haves = [*reached, source.oid("gone:"), source.oid("gone:key"), "1" * 40]
+    lines = ["wait-for-done", *(f"have {oid}" for oid in haves)]
+    request = packet("command=fetch") + b"0001" + b"".join(map(packet, lines)) + b"0000"
+
+    answer = b"".join(client.transfers.upload_pack(fork, request)).decode()
+    assert [oid for oid in haves if f"ACK {oid}" in answer] == reached
 
 
 def test_fsck_reports_a_bad_unreferenced_commit_in_the_source_but_not_in_a_new_fork(
