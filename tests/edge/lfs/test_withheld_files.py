@@ -44,6 +44,15 @@ def test_a_reader_gets_no_file_that_was_removed_before_its_grant(api, client, ap
         assert readable(Lfs(api.under_test.address, app, user.token)) == set(files)
 
 
+def test_a_reader_of_a_repository_without_packs_gets_a_file_without_a_search(api, path):
+    Lfs(api.under_test.address, path).upload(UNNAMED)
+    reader = Lfs(api.under_test.address, path, add_user(api, "read", path).token)
+    searches = api.under_test.edge.base.metrics.queries.labels("pointers", "worker")._value
+    before = searches.get()
+    assert reader.codes("download", UNNAMED) == ["link"]
+    assert searches.get() == before
+
+
 @pytest.fixture
 def fork(api, client, app):
     """The LFS API of a fork of `main`, for its writer."""

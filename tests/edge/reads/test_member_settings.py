@@ -1,6 +1,7 @@
 """An edge with default settings hides and keeps what another member does."""
 
 import asyncio
+import logging
 import math
 import time
 
@@ -50,6 +51,27 @@ def test_ref_is_hidden_as_long_as_any_cluster_members_config_hides_it(server, wo
 
     member_has(server)
     assert "refs/internal/fix" in git("ls-remote", server.url(path)).stdout
+
+
+def test_a_damaged_file_leaves_the_members_hidden_refs_in_force(server):
+    settings = server.edge.base.member_settings
+    member_has(server, hidden_refs=["refs/internal"])
+    hidden = settings.hidden_prefixes
+
+    write_durably(server.edge.config.node.data_dir / FILE_NAME, b"{")
+    server.do(settings.refresh())
+    assert settings.hidden_prefixes == hidden
+
+
+def test_a_change_of_the_members_settings_is_logged_once_with_its_key(server, caplog):
+    member_has(server)
+    caplog.clear()
+    with caplog.at_level(logging.INFO, member_settings.log.name):
+        for _ in range(2):
+            member_has(server, hidden_refs=["refs/internal"])
+
+    logged = [one.fields for one in caplog.records if one.name == member_settings.log.name]
+    assert logged == [{"changed": "git.hidden_refs"}]
 
 
 def test_deleted_repository_gets_the_longest_retention_of_any_member(server, path):
