@@ -9,6 +9,7 @@ import types
 import uuid
 import zlib
 from datetime import UTC, datetime
+from unittest import mock
 
 import pytest
 from support.edge import TOKEN
@@ -302,6 +303,18 @@ def test_a_walk_that_outlasts_the_worker_timeout_is_refused_and_can_be_repeated(
         with pytest.raises(errors.ApiError, match=r"longer than limits\.worker_timeout_s"):
             client.blobs.get(path, secret)
     assert found(client, path, secret) == [""]
+
+
+def test_a_long_walk_for_a_read_across_repositories_gets_only_the_forks_packs(
+    api, client, source, path, monkeypatch
+):
+    client.repositories.fork(SOURCE, path)
+    walks = api.under_test.edge.access.fork_walks
+    monkeypatch.setattr(walks, "_run_to_end", run := mock.AsyncMock(wraps=walks._run_to_end))
+
+    with pytest.raises(errors.NotFound):
+        client.diffs.stats(path, source.oid("gone:"), "gone", source_repository=f"{SOURCE}-whole")
+    assert {call.args[1].source for call in run.call_args_list} == {None}
 
 
 def test_a_job_in_a_fork_that_is_unavailable_for_another_cause_is_not_repeated(

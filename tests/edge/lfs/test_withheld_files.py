@@ -1,5 +1,8 @@
 """An id opens no LFS file that only commits name which the caller may not read."""
 
+import itertools
+from types import SimpleNamespace
+
 import pytest
 from support.access import add_user, grant
 from support.lfs_http import Lfs, named
@@ -137,18 +140,32 @@ def test_no_api_call_makes_a_pointer_to_a_withheld_file_reachable(api, writer, f
     assert readable(fork) == {KEPT, UNNAMED}
 
 
-def test_search_for_non_canonical_pointers_is_split_into_short_jobs(
-    api, client, path, work, monkeypatch
-):
+@pytest.fixture
+def reader(api, client, path, work, monkeypatch):
+    """The LFS API for a reader who came after the only pointer to ODD went. Searches are short."""
     Lfs(api.under_test.address, path).upload(ODD)
     work.commit("unique", {"README": path})  # no worker has searched this pack
     work.git("branch", "kept")
     work.commit("gone", {"odd.bin": pointer(ODD) + b"\n"})
     work.git("push", "-q", api.under_test.url(path), "kept:main", "main:gone")
     client.operations.delete_branch(path, "gone")
-    reader = Lfs(api.under_test.address, path, add_user(api, "read", path).token)
-
     monkeypatch.setattr(fork_walks, "_WALK_S", 0)
+    return Lfs(api.under_test.address, path, add_user(api, "read", path).token)
+
+
+def test_search_for_non_canonical_pointers_ends_at_the_worker_timeout(api, reader, monkeypatch):
+    days_s = itertools.count(step=86_400)
+    monkeypatch.setattr(fork_walks, "time", SimpleNamespace(monotonic=lambda: next(days_s)))
+    searches = api.under_test.edge.base.metrics.queries.labels("pointers", "worker")._value
+    before = searches.get()
+
+    target = f"/{reader.path}/info/lfs/objects/{named(ODD)['oid']}"
+    answer = reader.ask("GET", target, None, reader.headers)
+    assert b"limits.worker_timeout_s" in answer.body
+    assert searches.get() == before + 1
+
+
+def test_search_for_non_canonical_pointers_is_split_into_short_jobs(api, reader):
     searches = api.under_test.edge.base.metrics.queries.labels("pointers", "worker")._value
     before = searches.get()
     assert reader.codes("download", ODD) == [404]
