@@ -66,6 +66,14 @@ def test_edit_moved_into_a_protected_file_needs_a_resolution_for_that_file(histo
     assert found == {"ci/job": NEWER, "other": b"o"}
 
 
+def test_rebase_reports_a_commits_conflicts_before_its_edit_of_a_protected_file(history):
+    sides = history.forked(
+        {"notes": TEXT}, {"notes": EDITED, "other": b"t"}, {"ci/job": NEWER, "other": b"o"}
+    )
+    made = history.combine(rebase(*sides), file_rules=RULES)
+    assert [conflict.path for conflict in made.first] == [b"other"]
+
+
 def crossed(history, ours, theirs):
     """The merge of the two bases has the newer text in `ci/job`, so the older one would win."""
     bases = {"ci/job": TEXT}, {"notes": NEWER}

@@ -1,9 +1,11 @@
 """A new file in a folder that the other side of a merge has moved. git says which ones conflict."""
 
 import pytest
+from support.lfs_pointers import pointer
 from support.repositories.small_histories import EXECUTABLE, SmallHistory, merge, pick, rebase, text
 
 from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.operations import moves
 from quorepo.storage.operations.conflicts import Resolution, Resolved
 from quorepo.storage.operations.merging import Conflicts
 
@@ -109,6 +111,72 @@ def test_a_file_that_was_renamed_into_the_folder_keeps_both_edits(history, side)
     assert resolve(history, sides, (b"new/f", side)) == {"new/a": A, "new/f": text(n2="x", n17="y")}
 
 
+def test_file_renamed_into_the_folder_with_conflicting_edits_conflicts_only_where_it_is(history):
+    ours, theirs = {"new/a": A, "f": text(n2="x")}, {"old/a": A, "old/f": text(n2="y")}
+    sides = history.forked({"old/a": A, "f": text()}, ours, theirs)
+    [one] = combine(history, merge(*sides)).first
+    assert (one.kind, one.path, one.other_path) == ("content", b"old/f", b"new/f")
+
+
 def test_conflict_of_a_file_added_to_a_moved_folder_is_listed_with_the_other_conflicts(history):
     sides = history.forked({"old/a": A}, {"new/a": A, "f": B}, {"old/a": A, "old/n": NEW, "f": C})
     assert [one.path for one in combine(history, merge(*sides)).first] == [b"f", b"new/n"]
+
+
+def test_edited_file_of_a_moved_folder_is_not_left_behind(history):
+    sides = history.forked({"old/a": text()}, {"new/a": text()}, {"old/a": text(n2="x")})
+    tip, answer = combine(history, merge(*sides))
+    assert (history.files(tip), answer.get("warnings")) == ({"new/a": text(n2="x")}, None)
+
+
+def test_new_file_beside_a_moved_folder_gets_no_warning(history):
+    base = {"old/x/a": A, "old/b": B}
+    sides = history.forked(base, {"new/x/a": A, "old/b": B}, base | {"old/x/n": NEW, "old/c": C})
+    made = combine(history, merge(*sides))
+    assert ([one.path for one in made.first], made.warnings) == ([b"new/x/n"], [])
+
+
+def test_search_for_a_folders_new_path_spends_no_work_on_files_outside_it(history, monkeypatch):
+    monkeypatch.setattr(moves, "COMPARED_BYTES_MAX", 10_000)
+    base = {"large": text() * 500, "old/a": text()}
+    moved = {"else/large": text() * 499, "new/a": text(n2="x")}
+    sides = history.forked(base, moved, base | {"old/n": NEW})
+    assert [one.path for one in combine(history, merge(*sides)).first] == [b"new/n"]
+
+
+def rebase_warnings(history, target, *topic):
+    """The warnings of a rebase whose branches start with the file `old/a`."""
+    tip = root = history.commit({"old/a": A})
+    for files in topic:
+        tip = history.commit(files, tip)
+    return combine(history, rebase(tip, history.commit(target, root)))[1]["warnings"]
+
+
+def test_rebase_warns_once_of_each_new_file_in_a_moved_folder_and_of_no_other(history):
+    first = {"old/a": A, "old/x/n": NEW, "else/b": B}
+    told = rebase_warnings(history, {"new/a": A}, first, first | {"old/x/n": B, "old/x/c": C})
+    assert [one.rpartition(": ")[2] for one in told] == ["'old/x/n'", "'old/x/c'"]
+
+
+def test_rebase_does_not_warn_of_a_folder_that_both_sides_moved_and_the_topic_creates_anew(history):
+    moved = {"new/a": A, "new/n": NEW}
+    [told] = rebase_warnings(
+        history, moved, {"old/a": A, "old/n": NEW}, moved, moved | {"old/c": C}
+    )
+    assert told.startswith("skipped the commits")
+
+
+def test_resolution_warns_only_of_a_pointer_that_it_moves_out_of_lfs(history):
+    rules = {".gitattributes": b"* filter=lfs\n.* -filter\nnew/* -filter\nf -filter\n"}
+    a, n, f = pointer(A), pointer(NEW), pointer(C)
+    ours, theirs = {"new/a": a, "f": pointer(B)}, {"old/a": a, "old/n": n, "f": f}
+    sides = history.forked(rules | {"old/a": a}, rules | ours, rules | theirs)
+    resolved = Resolved([Resolution(b"new/n", "theirs"), Resolution(b"f", "theirs")])
+    [told] = combine(history, merge(*sides, resolved=resolved))[1]["warnings"]
+    assert "the pointer's text for 'new/n':" in told
+
+
+def test_content_for_an_empty_path_is_no_resolution(history):
+    sides = history.forked({}, {"f": A}, {"f": B})
+    with pytest.raises(InvalidArgument, match="no conflict"):
+        resolve(history, sides, (b"f", "ours"), (b"", "content", C))

@@ -107,10 +107,11 @@ def test_retried_rebase_conflicts_rather_than_skip_a_commit_whose_change_would_b
         ([off, both], [(SQUASHED, off[1]), both, again]),
         ([off, raised], [off, (SQUASHED, on[1]), raised, again]),
         ([(1, off[1] | raised[1])], [(1, off[1] | raised[1]), (SQUASHED, BASE), again]),
+        ([off, raised], [off, (SQUASHED, on[1] | {"a2": 1}), raised, again]),
         ([off, raised], [raised, again]),
     ]
     found = [lines for lines, *_ in rebased(tmp_path, histories)]
-    assert found == [None, None, None, None, BASE | {"a1": 1, "b1": 2}]
+    assert found == [None, None, None, None, None, BASE | {"a1": 1, "b1": 2}]
 
 
 @pytest.mark.parametrize("count", [100, pytest.param(3000, marks=pytest.mark.slow)])

@@ -1,6 +1,7 @@
 """What a merge makes of modes, links, submodules, attributes, renames and crossed histories."""
 
 import pytest
+from support.lfs_pointers import pointer
 from support.repositories.packing import object_id, tree
 from support.repositories.small_histories import (
     EXECUTABLE,
@@ -13,7 +14,7 @@ from support.repositories.small_histories import (
     text,
 )
 
-from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.storage.operations import threeway
 from quorepo.storage.operations.conflicts import NoText, Resolution, Resolved, Texts
 from quorepo.storage.operations.merging import Conflicts
@@ -242,6 +243,22 @@ def test_resolved_content_gets_the_merged_mode_and_is_a_symlink_only_if_no_side_
 ):
     sides = history.forked(*versions(*files))
     assert resolve(history, sides, b"f", "content", b"new") == {"f": wanted}
+
+
+def test_resolution_puts_raw_bytes_at_an_lfs_path_only_by_taking_a_side_if_none_has_a_pointer(
+    history,
+):
+    def resolve(ours, *choice):
+        sides = history.forked({"a": b"base"}, tracked | ours, {"a": b"raw"})
+        resolved = Resolved([Resolution(b"a", *choice)])
+        return history.files(history.combine(merge(*sides, resolved=resolved))[0])
+
+    tracked = {".gitattributes": b"a filter=lfs\n"}
+    assert resolve({}, "theirs") == tracked | {"a": b"raw"}
+    with pytest.raises(Rejected, match="take a side that has a pointer"):
+        resolve({}, "content", b"written")
+    with pytest.raises(Rejected, match="take a side that has a pointer"):
+        resolve({"a": pointer(b"large")}, "theirs")
 
 
 def test_submodule_conflict_is_resolved_by_side_but_not_by_content(history):
