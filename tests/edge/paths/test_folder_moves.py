@@ -668,6 +668,14 @@ def test_move_to_a_folder_in_use_or_nested_with_the_source_is_refused(api, clien
             client.repositories.rename(source, target)
 
 
+def test_move_to_a_folder_that_has_a_webhook_is_refused(client, old, new):
+    with receiving() as receiver:
+        hook = client.webhooks.add(new, receiver.url, secret=SECRET)
+        with pytest.raises(errors.AlreadyExists, match="it has webhook"):
+            client.repositories.rename(old, new, allow_weaker=True, allow_losses=True)
+        client.webhooks.remove(new, hook.id)
+
+
 def test_move_to_a_less_protected_parent_requires_allow_weaker(api, client, old, new):
     source, target = f"{old}sub/", f"{new}sub/"
     user, excluded = add_user(api, "read", new), add_user(api, "read", "/")

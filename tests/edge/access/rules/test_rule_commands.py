@@ -143,6 +143,16 @@ def test_commands_suggested_for_another_tools_pattern_protect_the_intended_refs(
     assert "'main' and 'other'" in "".join(told("rule", "set", app, "^(main|other)$", "--no-force"))
 
 
+def test_pattern_in_another_tools_syntax_is_accepted_if_a_ref_has_exactly_that_name(
+    admin, app, push
+):
+    with pytest.raises(errors.ApiError, match="fewer refs than you mean"):
+        admin.rules.set(app, "{a,b}", no_delete=True)
+
+    push("main:{a,b}")
+    admin.rules.set(app, "{a,b}", no_delete=True)
+
+
 def test_unknown_user_or_group_in_a_rule_or_grant_gives_a_warning(
     api, admin, team, app, user, told
 ):

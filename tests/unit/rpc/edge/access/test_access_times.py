@@ -129,6 +129,19 @@ def test_event_that_a_cut_deletes_after_it_was_found_has_the_time_of_the_cut():
         assert site.rows(access_events.time_ms_at, index) == last_ms
 
 
+def test_search_at_a_former_path_does_not_change_later_answers_for_the_present_one(monkeypatch):
+    monkeypatch.setattr(access_times, "_LONG_SEARCH_STEPS", 0)
+    with Site() as site:
+        site.grant("ann", "a/", "read")
+        site.rename("c/app")
+        site.log.now_ms += DAY_MS
+        granted_ms = site.log.now_ms
+        site.grant("ann", "c/", "read")
+
+        assert access_times.granted_since_ms(site, "ann", Resource("a/app", "app")) < granted_ms
+        assert site.since_ms() == granted_ms
+
+
 HISTORIES = {
     "equal grants": lambda site, n: site.grant("@dev", "a/", "read"),
     "changes of the role": lambda site, n: site.grant("@dev", "a/", ("read", "write")[n % 2]),

@@ -4,6 +4,7 @@ import pytest
 from support.directories import cut_off, without_state
 from support.edge import TOKEN
 
+from quorepo.rpc.edge.access.cookies import SessionEnd
 from quorepo.rpc.edge.request.rights import ANONYMOUS
 from quorepo.storage.errors import Unauthenticated, Unavailable
 
@@ -34,7 +35,27 @@ async def test_signing_key_rotation_on_another_node_invalidates_cookies_at_once(
 async def test_request_without_a_session_cookie_needs_no_read_index(node, cookies):
     with node.overdue():
         assert await cookies.holder({"another-site": "value"}) == ANONYMOUS
+        assert await cookies.end_of({"another-site": "value"}) is None
     assert node.core.read_indexes == 0
+
+
+async def test_ticket_authenticates_its_user_but_a_cookie_does_not_pass_for_one(
+    node, cookies, admin
+):
+    assert await cookies.authenticate_ticket(await cookies.ticket(admin)) == admin
+
+    [cookie] = (await cookies.sealed(admin)).values()
+    with pytest.raises(Unauthenticated):
+        await cookies.authenticate_ticket(cookie)
+
+
+async def test_only_this_clusters_cookie_counts_as_an_ended_session(node, cookies, admin):
+    sent = await cookies.sealed(admin)
+    await cookies.sign_out(sent)
+
+    assert await cookies.holder(sent) == ANONYMOUS
+    assert await cookies.end_of(sent) == SessionEnd.EXPIRED
+    assert await cookies.end_of({"quorepo-of-another-cluster": "value"}) is None
 
 
 async def test_sign_in_fails_while_the_cluster_has_no_signing_key(node, cookies, admin):

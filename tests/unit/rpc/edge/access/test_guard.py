@@ -7,6 +7,8 @@ from unittest import mock
 import pytest
 from support.bare_edge import DIRECTORY
 
+from quorepo.internal.v1.core_pb2 import CoreCondition
+from quorepo.internal.v1.log_pb2 import Command
 from quorepo.rpc.edge.access.mirror_records import FolderOptions
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.request.record import Change
@@ -184,6 +186,136 @@ async def test_callbacks_token_for_previewing_a_push_gives_no_access_to_real_rep
         await guard.authorize("read", APP)
         with pytest.raises(RepositoryNotFound):
             await node.edge.replica.reads.find(APP)
+
+
+async def test_superseded_cluster_refuses_even_an_admin_at_a_repository(node, app):
+    node.core.condition = CoreCondition(superseded_by=2)
+    node.edge.access.guard.stale_reads.superseded_by = 2
+
+    assert "superseded" in (await refusal(node, FILE_ADMIN, "read", APP)).message
+    assert await verdict(node, FILE_ADMIN, "admin", None) is None
+
+
+async def test_only_a_global_admin_may_override_rules(node, guard):
+    guard.require_override(node.user("admin"))
+    with pytest.raises(PermissionDenied):
+        guard.require_override(node.user("admin", "team/"))
+
+
+async def test_rename_depends_on_the_grants_that_let_the_caller_create_its_new_path(node, guard):
+    user, command = node.user("write", "team/"), Command(rename_path={"new_path": FREE})
+    node.grant(ANYONE, "read", "team/")
+    guard.authorize_rename(user, command)
+    assert [one.subject for one in command.rename_path.needed_grants] == [user.user]
+
+    with pytest.raises(PermissionDenied):
+        guard.authorize_rename(node.user(), command)
+
+
+# ---- former paths
+
+
+async def test_only_an_admin_may_create_a_repository_at_a_former_path(node, app):
+    writers, admin = [FILE_WRITER, node.user("write")], node.user("admin", "team/")
+    node.rename(app, "moved/app")
+
+    assert await verdict(node, FILE_ADMIN, "create", APP) is None
+    assert await verdict(node, FILE_WRITER, "create", None) is None
+    for writer in writers:
+        assert await verdict(node, writer, "create", FREE) is None
+        assert await verdict(node, writer, "write", APP) is None
+    assert node.core.read_indexes == 0
+
+    assert await verdict(node, admin, "create", APP) is None
+    for writer in writers:
+        assert await verdict(node, writer, "create", APP) is PermissionDenied
+
+
+async def test_former_path_stays_taken_while_its_repository_exists_without_a_path(node, app):
+    """An undeletion that was interrupted leaves that state."""
+    node.apply(DIRECTORY, release_path=node.rename(app, "moved/app")._asdict())
+
+    assert await verdict(node, FILE_WRITER, "create", APP) is PermissionDenied
+
+
+async def test_former_path_of_a_repository_that_was_never_created_is_free(node):
+    node.apply(DIRECTORY, release_path=node.rename(node.reserve(APP), "moved/app")._asdict())
+
+    assert await verdict(node, FILE_WRITER, "create", APP) is None
+
+
+async def test_former_path_that_another_node_has_given_away_is_no_longer_one(node, guard, app):
+    node.rename(app, "moved/app")
+    with node.elsewhere():
+        node.create(APP)
+
+    assert await verdict(node, FILE_WRITER, "create", APP) is None
+
+
+async def test_request_that_keeps_former_paths_is_refused_at_one_and_advised_by_its_role(
+    node, guard, app
+):
+    node.rename(app, "moved/app")
+
+    for identity, advice in (FILE_ADMIN, "choose another"), (FILE_WRITER, "ask an admin"):
+        with node.request(identity), pytest.raises(RepositoryNotFound) as refused:
+            await guard.keep_former_path(APP)
+        assert advice in refused.value.next_step
+
+
+async def fetched(node, identity, path):
+    with node.request(identity):
+        return await node.edge.access.guard.authorize_fetch(path)
+
+
+async def test_fetch_at_a_present_path_is_authorized_without_a_read_index(node, app):
+    assert await fetched(node, node.user("read"), APP) == APP
+    assert node.core.read_indexes == 0
+
+
+async def test_fetch_at_a_former_path_is_served_only_to_readers_of_the_present_one(node, app):
+    node.rename(app, "moved/app")
+    reader = node.user("read", "moved/")
+
+    assert await fetched(node, reader, APP) == "moved/app"
+    with pytest.raises(PermissionDenied):
+        await fetched(node, reader, APP + THEN)
+    with pytest.raises(RepositoryNotFound):
+        await fetched(node, node.user("read", "team/"), APP)
+
+
+async def test_fetch_gets_the_repository_that_another_node_has_put_at_a_former_path(node, app):
+    node.rename(app, "moved/app")
+    with node.elsewhere():
+        node.create(APP)
+
+    assert await fetched(node, FILE_ADMIN, APP) == APP
+
+
+async def test_fetch_at_a_former_path_that_a_mirrored_folder_follows_is_not_redirected(node, app):
+    node.rename(app, "moved/app")
+    mirror_folder(node)
+
+    assert await fetched(node, FILE_ADMIN, APP) == APP
+
+
+async def test_running_fetch_follows_a_rename_unless_the_repository_is_a_cache(node, guard, app):
+    node.rename(app, "moved/app")
+
+    async def opener(path):
+        if path != "moved/app":
+            raise RepositoryNotFound(path)
+        return "its view"
+
+    with node.request(FILE_ADMIN):
+        assert await guard.open_following_rename(opener, APP) == "its view"
+        with pytest.raises(RepositoryNotFound):
+            await guard.open_following_rename(opener, FREE)
+        with (
+            mock.patch.object(guard.reads.sources, "is_partial", return_value=True),
+            pytest.raises(RepositoryNotFound),
+        ):
+            await guard.open_following_rename(opener, APP)
 
 
 # ---- what a request remembers
@@ -366,6 +498,13 @@ async def test_anonymous_read_of_a_private_repository_at_a_public_ones_old_path_
 
     node.create(APP)
     assert await verdict(node, ANONYMOUS, "read", APP) is Unauthenticated
+
+
+async def test_anonymous_read_at_a_former_path_in_a_public_folder_is_told_the_new_path(node, app):
+    node.grant(ANYONE, "read", "team/")
+    node.rename(app, "team/new")
+
+    assert (await refusal(node, ANONYMOUS, "read", APP)).metadata["renamed_to"] == "team/new"
 
 
 async def test_mistyped_historical_view_path_gets_a_hint_even_without_access_settings(new_node):

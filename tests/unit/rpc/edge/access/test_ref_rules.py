@@ -12,6 +12,7 @@ from quorepo.rpc.edge.access.mirror_records import MirrorRecord, encoded
 from quorepo.rpc.edge.access.ref_rules import (
     caller_name,
     file_rules,
+    judged_head,
     pusher_names,
     rules_for,
     signs_commits,
@@ -92,6 +93,14 @@ def test_rule_lists_as_breaking_a_cache_only_the_restrictions_that_bind_the_cach
     assert bound.cache_failures == [RESTRICTIONS[name].fails_cache for name in names]
 
 
+@pytest.mark.parametrize(
+    ("created", "expected"),
+    [([], MAIN), ([b"refs/tags/v1"], MAIN), ([b"refs/tags/v1", TOPIC], TOPIC)],
+)
+def test_default_branch_of_a_new_repository_is_its_first_branch_or_else_main(created, expected):
+    assert judged_head(None, created) == expected
+
+
 # ---- callers
 
 
@@ -155,6 +164,16 @@ async def test_a_refusal_that_readers_can_see_names_no_users(node, app, rules_of
     assert not shown(node.user("read"))
     assert not shown(writer, is_import=True)
     assert not shown(dataclasses.replace(writer, mirror=node.mirror(app)))
+
+
+async def test_only_a_global_admin_who_asks_for_it_passes_the_stored_rules(node, app, rules_of):
+    node.rule("team/", "main", no_force=True)
+    admin, owner = node.user("admin"), node.user("admin", "team/")
+
+    assert not rules_of(admin, overrides_rules=True)[0].no_force
+    assert rules_of(admin)[0].no_force
+    assert rules_of(admin, claims_restore=True)[0].no_force
+    assert rules_of(owner, overrides_rules=True)[0].no_force
 
 
 # ---- tokens and mirrors

@@ -65,6 +65,7 @@ def test_each_restriction_can_be_set_by_the_command_and_the_client():
         ({"pushers": ["a"]}, {}),
         ({"pushers": ["a"]}, {"pushers": ["a", "b"]}),
         ({"protected_files": ["x"], "file_editors": ["a"]}, {}),
+        ({"protected_files": ["x", "y"]}, {"protected_files": ["x"]}),
         ({"protected_files": ["x"]}, {"protected_files": ["x"], "file_editors": ["a"]}),
     ],
 )
@@ -78,6 +79,13 @@ def test_a_stricter_rule_restricts_as_much_as_a_laxer_one_but_not_the_reverse(st
 
 def test_rule_that_protects_different_files_does_not_count_as_equally_strict():
     assert not restricts_as_much(Rule(protected_files=["x"]), Rule(protected_files=["y"]))
+
+
+@pytest.mark.parametrize("patterns", [["!x/a", "x", "!x/b"], ["x", "!x/a"]])
+def test_rule_that_adds_or_reorders_exceptions_does_not_count_as_equally_strict(patterns):
+    assert not restricts_as_much(
+        Rule(protected_files=patterns), Rule(protected_files=["!x/a", "x"])
+    )
 
 
 def test_rules_that_name_the_same_users_in_another_order_are_equal():
