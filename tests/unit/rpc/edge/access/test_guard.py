@@ -268,8 +268,10 @@ async def fetched(node, identity, path):
         return await node.edge.access.guard.authorize_fetch(path)
 
 
-async def test_fetch_at_a_present_path_is_authorized_without_a_read_index(node, app):
+async def test_fetch_at_a_present_path_is_decided_without_a_read_index(node, app):
     assert await fetched(node, node.user("read"), APP) == APP
+    with pytest.raises(Unauthenticated):
+        await fetched(node, ANONYMOUS, APP)
     assert node.core.read_indexes == 0
 
 
