@@ -84,6 +84,22 @@ def test_pointer_to_a_withheld_file_can_be_pushed_only_after_uploading_the_file(
     assert readable(fork) == {KEPT, UNNAMED, SECRET}
 
 
+def test_reader_of_the_source_pushes_a_pointer_to_a_withheld_file_without_an_upload(
+    api, app, fork, work
+):
+    user = add_user(api, "read", app)
+    grant(api, user.user, "write", fork.path)
+    work.commit("taken", {"taken": pointer(SECRET)})
+    work.git("push", api.under_test.url(fork.path, user.token), "main")
+    assert readable(fork) == {KEPT, UNNAMED, SECRET}
+
+
+def test_global_admin_commits_a_pointer_to_a_withheld_file_without_an_upload(client, fork):
+    files = [FileAction("write", "taken", pointer(SECRET))]
+    client.operations.commit_files(fork.path, "main", files, message="m", author=ANN)
+    assert readable(fork) == {KEPT, UNNAMED, SECRET}
+
+
 @pytest.fixture
 def writer(endpoint, fork):
     token = fork.headers["Authorization"].removeprefix("Bearer ")

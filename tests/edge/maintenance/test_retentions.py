@@ -62,6 +62,9 @@ def test_idle_cluster_clears_expired_deleted_repositories_and_then_writes_no_log
     assert (
         entries_on(15, dataclasses.replace(server.edge.maintenance.retentions, settings=off)) == []
     )
+    overruled = dataclasses.replace(server.edge.maintenance.retentions)
+    overruled.settings = off  # as when another member turns the sweep off
+    assert entries_on(15, overruled) == []
     assert entries_on(15) == ["update_repository", "empty_tombstones", "empty_tombstones"]
     propose(server, fork_repository={"repository_id": "d", "source_id": source})
     propose(server, delete_repository={"repository_id": "d", "retention_ms": 20 * 86_400_000})

@@ -160,6 +160,14 @@ async def test_push_whose_files_are_here_costs_one_worker_job(node, app):
     assert jobs(node) == [FindPointers]
 
 
+async def test_search_for_pointers_begins_without_a_list_of_all_refs(node, app):
+    store(node, await proposed(node, app, RefChange(TAG, SECOND.oid, None), brings=SECOND))
+    add_lfs_file(node, app, LARGE)
+
+    await push_pointer(node, app)
+    assert [job.accepted for job in node.worker_jobs] == [[FIRST.oid]]
+
+
 async def test_write_that_may_lack_files_is_searched_only_if_a_fork_may_withhold_some(node, app):
     add_lfs_file(node, app)
     fork, writer = fork_of(node, app), node.user("write", "team/")
@@ -256,3 +264,8 @@ async def test_download_from_a_fork_needs_the_source_only_for_a_file_that_only_i
     assert not opens_source.called
     assert not await needs_source(b"unknown")
     assert await needs_source(LARGE)
+
+
+async def test_transfer_token_that_no_key_opens_does_not_count_in_the_source(node):
+    """The key may be replaced after the token was admitted."""
+    assert not node.edge.access.lfs_tokens.opens_source("Transfer of-a-former-key")
