@@ -142,6 +142,13 @@ def test_search_at_a_former_path_does_not_change_later_answers_for_the_present_o
         assert site.since_ms() == granted_ms
 
 
+def test_search_that_finds_no_access_leaves_no_checkpoint(monkeypatch):
+    monkeypatch.setattr(access_times, "_LONG_SEARCH_STEPS", 0)
+    with Site() as site:
+        assert site.since_ms() is None
+        assert not site.checkpoints
+
+
 HISTORIES = {
     "equal grants": lambda site, n: site.grant("@dev", "a/", "read"),
     "changes of the role": lambda site, n: site.grant("@dev", "a/", ("read", "write")[n % 2]),

@@ -5,8 +5,10 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from support.bare_edge import DIRECTORY
+from support.bare_edge import DIRECTORY, bare_edge
+from support.levels import starting_at
 
+from quorepo.cluster.state.machine.schema.paths import NEEDED_GRANTS_LEVEL
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.internal.v1.log_pb2 import Command
 from quorepo.rpc.edge.access.mirror_records import FolderOptions
@@ -210,6 +212,15 @@ async def test_rename_depends_on_the_grants_that_let_the_caller_create_its_new_p
 
     with pytest.raises(PermissionDenied):
         guard.authorize_rename(node.user(), command)
+
+
+async def test_rename_names_no_grants_while_older_members_could_not_apply_that(tmp_path):
+    command = Command(rename_path={"new_path": FREE})
+    with starting_at(NEEDED_GRANTS_LEVEL - 1):
+        async with bare_edge(tmp_path) as node:
+            node.edge.access.guard.authorize_rename(node.user("write"), command)
+
+    assert command == Command(rename_path={"new_path": FREE})
 
 
 # ---- former paths

@@ -15,6 +15,8 @@ from quorepo.rpc.edge.access.rule_fields import (
     RESTRICTIONS,
     Trait,
     fields_with,
+    keeps_default_branch,
+    prohibited_loss,
     restricts_as_much,
     restricts_refs_equally,
 )
@@ -86,6 +88,41 @@ def test_rule_that_adds_or_reorders_exceptions_does_not_count_as_equally_strict(
     assert not restricts_as_much(
         Rule(protected_files=patterns), Rule(protected_files=["!x/a", "x"])
     )
+
+
+@pytest.mark.parametrize(
+    ("field", "ref", "old", "new", "expected"),
+    [
+        ("no_force", b"refs/tags/v1", "", "b", ""),
+        ("no_force", b"refs/tags/v1", "a", "a", ""),
+        ("no_force", b"refs/tags/v1", "a", "b", "moving a tag"),
+        ("no_force", b"refs/heads/main", "a", "b", ""),
+        ("no_force", b"refs/heads/main", "a", "", "deletion"),
+        ("no_delete", b"refs/tags/v1", "a", "b", ""),
+        ("no_delete", b"refs/tags/v1", "a", "", "deletion"),
+        ("require_signatures", b"refs/tags/v1", "a", "", ""),
+    ],
+)
+def test_only_a_deletion_or_a_moved_tag_is_prohibited_without_reading_objects(
+    field, ref, old, new, expected
+):
+    assert prohibited_loss(Rule(**{field: True}), ref, old, new) == expected
+
+
+@pytest.mark.parametrize(
+    ("field", "has_old", "has_new", "expected"),
+    [
+        ("no_delete", True, False, True),
+        ("no_delete", False, True, False),
+        ("require_signatures", False, True, True),
+        ("require_signatures", False, False, False),
+    ],
+)
+def test_default_branch_is_kept_only_if_a_switch_loses_protection_or_shows_unchecked_commits(
+    field, has_old, has_new, expected
+):
+    rule = Rule(**{field: True})
+    assert keeps_default_branch(rule, has_old=has_old, has_new=has_new) == expected
 
 
 def test_rules_that_name_the_same_users_in_another_order_are_equal():

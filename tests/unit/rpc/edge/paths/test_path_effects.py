@@ -1,6 +1,9 @@
 """What the review of a move reports. edge/paths/test_review.py compares that with real moves."""
 
+from unittest import mock
+
 import pytest
+from support.bare_edge import STORAGE
 from support.directories import add_issuer
 
 from quorepo.cluster.state.machine.schema.policy_kinds import BINDING, CALLBACK, WEBHOOK
@@ -17,6 +20,7 @@ from quorepo.v1.repository_pb2 import RenameRepositoryRequest
 
 OLD, NEW = "old/team/", "new/team/"
 ADMIN = Identity("admin")
+DAY_MS = 86_400_000
 
 
 async def of_folder(node, identity=ADMIN, source=OLD, target=NEW):
@@ -54,6 +58,20 @@ def test_losses_need_to_be_accepted_only_for_a_folder():
 def test_only_the_first_twenty_effects_are_named_and_the_others_are_counted():
     assert bounded(["one"] * 20) == ["one"] * 20
     assert bounded(["one"] * 22) == ["one"] * 20 + ["and 2 more"]
+
+
+async def test_expiry_that_has_passed_goes_along_with_a_rename_but_not_with_an_undeletion(node):
+    app, reviews = node.create(f"{OLD}app"), node.edge.policy.path_reviews
+    node.apply(STORAGE, set_end={"repository_id": app.repository_id, "end": {"in_ms": DAY_MS}})
+    paths, later_ms = {app.repository_id: app.path}, reviews.directory.now_ms() + 2 * DAY_MS
+    later = mock.patch.object(reviews.directory, "now_ms", return_value=later_ms)
+    with later:
+        assert await reviews.expiries(paths)
+
+    node.delete(app)
+    assert await reviews.expiries(paths, is_deleted=True)
+    with later:
+        assert not await reviews.expiries(paths, is_deleted=True)
 
 
 # ---- roles and rules
@@ -193,6 +211,13 @@ async def test_webhook_whose_owner_moves_along_stops_if_the_new_parent_bans_webh
 
     [loss] = (await of_folder(node, source=source)).losses
     assert "allows webhooks only to admins of '/'" in loss
+
+
+async def test_webhook_is_not_stopped_by_a_ban_at_the_target_that_the_move_replaces(node):
+    add_webhook(node, node.user("admin", OLD), Resource(OLD))
+    node.rule("old/crew/", "*", no_webhooks=True, set_from="/")
+
+    assert not (await of_folder(node, target="old/crew/")).losses
 
 
 async def test_webhook_of_the_old_parents_admin_stops_if_its_folder_moves_to_the_top(node):
