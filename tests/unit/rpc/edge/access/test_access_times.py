@@ -1,16 +1,20 @@
 """Since when a user has read a repository: right for any history, and cheap for a long one."""
 
+import contextlib
 import random
+import sqlite3
 
 import pytest
 from support.state.state_log import Machine
 
 from quorepo.cluster.state.lookups import access_events
 from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.row_checks import CheckingConnection
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.edge.access import access_times
 from quorepo.rpc.edge.request.rights import Resource, deciding_grants
+from quorepo.storage.errors import DamagedState
 
 FOLDERS = ("/", "a/", "a/b/", "c/")
 DAY_MS = 86_400_000
@@ -147,6 +151,26 @@ def test_search_that_finds_no_access_leaves_no_checkpoint(monkeypatch):
     with Site() as site:
         assert site.since_ms() is None
         assert not site.checkpoints
+
+
+def test_search_does_not_trust_the_former_path_in_a_damaged_row_of_a_rename():
+    class Damaged(CheckingConnection):
+        def check_span(self, table, first, last):
+            if (table, first) == ("access_history", (renamed,)):
+                raise DamagedState("a wrong checksum")
+
+    with Site() as site:
+        for folder in ("a/", "c/"):
+            site.grant("ann", folder, "read")
+        site.rename("c/app")
+        renamed = site.rows(access_events.first, [("", "rename", "app")], 0)
+        site.join("@ops")
+
+        with contextlib.closing(site.connection) as whole:
+            site.connection = sqlite3.connect(":memory:", factory=Damaged)
+            whole.backup(site.connection)
+        with pytest.raises(DamagedState):
+            site.since_ms()
 
 
 HISTORIES = {

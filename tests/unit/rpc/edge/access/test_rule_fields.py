@@ -67,7 +67,7 @@ def test_each_restriction_can_be_set_by_the_command_and_the_client():
         ({"pushers": ["a"]}, {}),
         ({"pushers": ["a"]}, {"pushers": ["a", "b"]}),
         ({"protected_files": ["x"], "file_editors": ["a"]}, {}),
-        ({"protected_files": ["x", "y"]}, {"protected_files": ["x"]}),
+        ({"protected_files": ["x", "!x/a", "y"]}, {"protected_files": ["x", "!x/a"]}),
         ({"protected_files": ["x"]}, {"protected_files": ["x"], "file_editors": ["a"]}),
     ],
 )
