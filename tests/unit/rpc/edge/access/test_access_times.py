@@ -146,6 +146,14 @@ def test_search_at_a_former_path_does_not_change_later_answers_for_the_present_o
         assert site.since_ms() == granted_ms
 
 
+@pytest.mark.parametrize(("scope", "counts"), [("a/", True), ("app", False)])
+def test_admin_grant_counts_only_on_a_folder_because_a_creators_may_be_suspended(scope, counts):
+    with Site() as site:
+        granted_ms = site.log.now_ms
+        site.grant("ann", scope, "admin")
+        assert site.since_ms() == (granted_ms if counts else None)
+
+
 def test_search_that_finds_no_access_leaves_no_checkpoint(monkeypatch):
     monkeypatch.setattr(access_times, "_LONG_SEARCH_STEPS", 0)
     with Site() as site:

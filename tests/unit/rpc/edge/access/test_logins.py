@@ -152,6 +152,16 @@ async def test_unknown_quorepo_token_without_a_majority_is_unavailable_not_401(n
         assert await status(logins.by_header(FOREIGN)) == 401
 
 
+async def test_refusal_of_an_unknown_token_has_its_id_for_the_audit_only_if_it_looks_like_ours(
+    node, logins
+):
+    ours = f"{TOKEN_PREFIX}unknown"
+    error = await refusal(logins.by_header(f"Bearer {ours}"))
+    assert error.token_id == token_digest(ours)[:ID_BYTES].hex()
+
+    assert type(await refusal(logins.by_header(FOREIGN))) is Unauthenticated
+
+
 async def test_token_use_is_recorded_once_a_day(node, logins):
     identity = node.user()
     logins.revalidate(identity)
