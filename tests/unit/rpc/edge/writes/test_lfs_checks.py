@@ -153,6 +153,11 @@ async def test_mirror_may_point_to_a_file_that_its_source_has_lost(node, app):
     assert await push_pointer(node, app, verified) == ("", ())
 
 
+async def test_fork_needs_the_file_of_a_pointer_that_its_source_never_accepted(node, app):
+    reason, _ = await push_pointer(node, fork_of(node, app), {"needs_lfs_files": True})
+    assert reason.startswith("LFS files are missing here: 'file'")
+
+
 async def test_push_whose_files_are_here_costs_one_worker_job(node, app):
     add_lfs_file(node, app, LARGE)
 
