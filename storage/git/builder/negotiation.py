@@ -15,6 +15,7 @@ from quorepo.storage.git.tables.commit_graph import has_commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitReader, existing_oids
 from quorepo.storage.git.tables.walk import ancestors, wants_reach_common
 from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork, leave_event_loop
 
 # The objects to look up times the packs to search; above this, a worker negotiates.
@@ -46,7 +47,7 @@ def negotiate(
 
     wants = reader.roots(request.wants)
     excluded = reader.roots(deepen_not).commits
-    common = existing_oids(reader.objects, request.haves)
+    common = _common(reader.objects, request.haves)
     # Before protocol 2 the client gets its boundary before it names any have, and every later
     # round must compute the same boundary.
     uses_haves = request.deepen_relative and request.version == 2
@@ -96,7 +97,13 @@ def try_negotiate_inline(
     if any(want not in objects for want in request.wants):
         return None
     shallow = CommitReader(objects).roots(request.wants).commits if request.deepens else []
-    return Negotiation(tuple(existing_oids(objects, request.haves)), shallow=tuple(shallow))
+    return Negotiation(tuple(_common(objects, request.haves)), shallow=tuple(shallow))
+
+
+def _common(objects: PackSet, haves: Sequence[bytes]) -> list[bytes]:
+    """Returns the stored commits and tags. To acknowledge others would confirm guessed content."""
+    stored = existing_oids(objects, haves)
+    return [oid for oid in stored if objects.object_type(oid) not in (TREE, BLOB)]
 
 
 def _are_just_behind(objects: PackSet, commits: set[bytes], tips: Sequence[bytes]) -> bool:

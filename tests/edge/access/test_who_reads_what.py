@@ -184,6 +184,22 @@ def test_object_info_describes_exactly_the_objects_that_the_caller_may_read(site
         )
 
 
+@pytest.mark.parametrize("caller", ["later reader", "writer of a fork"])
+@pytest.mark.parametrize("version", [0, 2])
+def test_fetch_acknowledges_no_tree_or_file_whose_content_could_be_guessed(site, caller, version):
+    def is_acknowledged(oid):
+        if version == 0:
+            want = packet(f"want {site.objects['below a branch']['commit']}\n".encode())
+            body = want + b"0000" + packet(f"have {oid}\n".encode()) + packet(b"done\n")
+        else:
+            body = v2_request("fetch", "wait-for-done", f"have {oid}")
+        answer = post(site, CALLERS[caller][0], site.tokens[caller], version, body)
+        return f"ACK {oid}".encode() in answer.body
+
+    assert served(site, is_acknowledged, "commit") >= PRESENT
+    assert served(site, is_acknowledged, "tree") == served(site, is_acknowledged, "blob") == set()
+
+
 def test_a_refusal_of_two_wants_does_not_tell_which_one_exists(site):
     withheld = site.objects["deleted tip"]["commit"]
     for missing in ("0" * 39 + "1", "f" * 40):

@@ -367,18 +367,6 @@ def test_fetch_negotiation_acknowledges_no_commit_that_the_forks_refs_never_reac
     assert common(fork).split() == [source.old]
 
 
-def test_fetch_negotiation_acknowledges_no_tree_or_file_that_the_forks_refs_never_reached(
-    client, source, fork
-):
-    reached = [source.oid("main:"), source.oid("main:README")]
-    haves = [*reached, source.oid("gone:"), source.oid("gone:key"), "1" * 40]
-    lines = ["wait-for-done", *(f"have {oid}" for oid in haves)]
-    request = packet("command=fetch") + b"0001" + b"".join(map(packet, lines)) + b"0000"
-
-    answer = b"".join(client.transfers.upload_pack(fork, request)).decode()
-    assert [oid for oid in haves if f"ACK {oid}" in answer] == reached
-
-
 def test_fsck_reports_a_bad_unreferenced_commit_in_the_source_but_not_in_a_new_fork(
     client, source, fork
 ):
