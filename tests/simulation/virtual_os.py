@@ -60,12 +60,6 @@ class VirtualOs:
             return _REAL_HAS_MODE(path, accepts, on_error)
         return accepts is stat.S_ISDIR or path.exists()
 
-    def walk(self, folder: Any, **options: Any) -> Any:
-        """A virtual folder never looks empty, because it cannot be moved."""
-        if isinstance(folder, VirtualPath):
-            return [(folder, [], ["file"])]
-        return os.walk(folder, **options)
-
     def rmtree(self, folder: Any) -> None:
         """In place of the module `shutil`."""
         for path in folder.iterdir():
@@ -242,6 +236,11 @@ def _sync_file_system(folder: Any) -> None:
         syncing.sync_file_system(folder)
 
 
+def _holds_data(folder: Any, real: Any = cold_folders._holds_data) -> bool:
+    """A virtual folder never looks empty, because it cannot be moved."""
+    return isinstance(folder, VirtualPath) or real(folder)
+
+
 def mount(disk: VirtualDisk, name: str) -> str:
     """A folder on the disk whose paths may also be given as text."""
     _os.mounts[name] = disk
@@ -260,6 +259,7 @@ def install(seed: int) -> None:
         vars(module)["uuid"] = _secrets
     vars(presence).update(os=_os, _has_mode=_os.has_mode)
     vars(placing)["sync_file_system"] = _sync_file_system
+    vars(cold_folders)["_holds_data"] = _holds_data
     vars(loading).update(uuid=_secrets, shutil=_os)
     vars(syncing)["_threads"] = _AtOnce()
     # Real time must not decide the order of the syncs.
