@@ -27,6 +27,7 @@ from support.ssh import make_key, needs_openssh, ssh_command
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.grpc.calls import interceptor
+from quorepo.rpc.edge.http.smart_http import HttpReply
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.storage.packs.packfile import PackFile
@@ -246,6 +247,18 @@ async def test_stored_cancellation_error_does_not_keep_a_threads_result_in_memor
     assert not results
 
 
+def connected(api, line, content_type, body, length=0):
+    """Returns a socket on which this request was sent."""
+    head = (
+        f"{line} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n"
+        f"Git-Protocol: version=2\r\nContent-Type: application/{content_type}\r\n"
+        f"Content-Length: {length or len(body)}\r\n\r\n"
+    )
+    client = socket.create_connection(api.under_test.edge.config.listen.http.split(":"))
+    client.sendall(head.encode() + body)
+    return client
+
+
 @pytest.mark.parametrize("kind", ["raw", "archive", "fetch", "push", "lfs", "connect"])
 def test_a_cancelled_http_request_frees_its_memory(api, running, fetch, kind):
     read = json.dumps({"repository": PATH, "oid": BLOB}).encode()
@@ -261,16 +274,27 @@ def test_a_cancelled_http_request_frees_its_memory(api, running, fetch, kind):
             len(read).to_bytes(5) + read,
         ),
     }[kind]
-    head = (
-        f"{line} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n"
-        f"Git-Protocol: version=2\r\nContent-Type: application/{content_type}\r\n"
-        f"Content-Length: {10**7 if kind == 'push' else len(body)}\r\n\r\n"
-    )
-    with socket.create_connection(api.under_test.edge.config.listen.http.split(":")) as client:
-        client.sendall(head.encode() + body)
+    with connected(api, line, content_type, body, 10**7 if kind == "push" else 0) as client:
         if kind != "push":
             assert client.recv(12) == b"HTTP/1.1 200"
         wait_for_transfer(running)
+
+
+def test_a_fetch_whose_client_leaves_between_two_writes_frees_its_memory(
+    api, running, fetch, monkeypatch
+):
+    """No cancellation ends this request, but the error of its next write."""
+    sending, left = threading.Event(), threading.Event()
+
+    async def once_the_client_has_left(*arguments, real=HttpReply.write_file):
+        sending.set()
+        left.wait(PATIENCE_S)  # blocks the loop, which would otherwise notice the reset first
+        await real(*arguments)
+
+    monkeypatch.setattr(HttpReply, "write_file", once_the_client_has_left)
+    with connected(api, "POST /a/b.git/git-upload-pack", "x-git-upload-pack-request", fetch):
+        assert sending.wait(PATIENCE_S)
+    left.set()
 
 
 @needs_openssh

@@ -125,6 +125,11 @@ def git_application(
         except web.HTTPException as error:
             status = str(error.status)
             raise
+        except ConnectionError:
+            if request.transport is not None and not request.transport.is_closing():
+                raise
+            # Nobody gets this. aiohttp would keep the error, and its frames, in a reference cycle.
+            return web.Response(status=500)
         finally:
             metrics.http_requests.labels(status).inc()
             log.log(
