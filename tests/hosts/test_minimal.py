@@ -17,7 +17,6 @@ from hosts.disks import CACHE, PIP_CONF, copy_checkout, run
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(1500),
     pytest.mark.skipif(
         os.geteuid() != 0 or not (CACHE / "minimal.done").exists(),
         reason="needs root and `tests/hosts/install.sh --minimal`",

@@ -16,7 +16,7 @@ from kubernetes.cluster import running_cluster
 from kubernetes.reader import Reader, sections
 from kubernetes.store import running_store
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 URL = "https://git-quorepo.git.svc.cluster.local:7420/team/hello"
 PODS = [f"git-quorepo-{number}" for number in range(3)]

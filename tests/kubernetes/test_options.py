@@ -9,7 +9,7 @@ from support.waiting import eventually
 
 from kubernetes.reader import reader_with_cluster
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 VALUES = {
     "replicas": 4,

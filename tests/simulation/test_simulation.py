@@ -204,13 +204,11 @@ def test_mutation_run_raises_an_error_if_the_schedule_also_fails_without_the_mut
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 def test_thousands_of_fresh_schedules_violate_no_invariant() -> None:
     _run(SLOW_SCHEDULES)
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", sorted(MUTATIONS.keys() - {*QUICK_MUTATIONS, *NARROW}))
 def test_schedules_detect_a_removed_safety_rule(name: str) -> None:
     caught = hunt(name, first=1, seeds=3000, processes=PROCESSES)

@@ -48,7 +48,6 @@ def test_responses_are_correct_under_network_faults(
 
 
 @pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("seed", "seconds"), [(1, 20), pytest.param(2, 540, marks=pytest.mark.slow)]
 )

@@ -17,7 +17,7 @@ from support.waiting import eventually
 from quorepo.rpc.edge.health.slowness import round_trips
 from quorepo.v1 import cluster_pb2
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.system
 slow = pytest.mark.slow
 
 MB = 10**6

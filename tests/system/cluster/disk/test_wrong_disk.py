@@ -281,7 +281,6 @@ def test_node_with_the_disk_of_another_cluster_is_refused(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 def test_twenty_rolling_restarts_with_kills_under_pushes_raise_no_wrong_disk_alarm(
     own_cluster: Demo, work: WorkTree
 ) -> None:

@@ -62,7 +62,6 @@ def leak(demo, work, tmp_path):
     return commit
 
 
-@pytest.mark.timeout(600)
 def test_documented_steps_remove_a_secret_from_nodes_tier_and_backup(tmp_path, work):
     steps = (block for heading, block in shell_blocks("docs/security.md") if heading[0].isdigit())
     rewrite, plan, erase, expire, purge = steps

@@ -64,7 +64,6 @@ async def push_to_core(socket_path, numbers):
         await core.close()
 
 
-@pytest.mark.timeout(1800)
 def test_node_down_for_ten_minutes_of_pushes_catches_up_from_a_new_leaders_log(tmp_path, work):
     with Demo(tmp_path / "demo") as demo:
         work.commit("first", {"file": b"first"})

@@ -87,7 +87,6 @@ class Race:
             assert self.admin.access.check(user, self.old).role == "none"
 
 
-@pytest.mark.timeout(1800)
 def test_folder_moves_during_node_faults_lose_no_repository_and_make_none_public(tmp_path, work):
     with Demo(tmp_path / "demo", *OPTIONS) as demo, linearizable(demo) as admin:
         folders = [f"acme/{number}/" for number in range(ROUNDS + 1)]

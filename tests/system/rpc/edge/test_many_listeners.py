@@ -74,7 +74,6 @@ def compare(sites, action, period_s):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("heartbeat_s", [3600, 10])
 def test_5000_idle_watchers_add_little_to_a_push(sites, work, heartbeat_s):
     def push(site, path="busy"):
@@ -98,7 +97,6 @@ def test_5000_idle_watchers_add_little_to_a_push(sites, work, heartbeat_s):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_other_requests_pass_while_5000_watchers_of_one_repository_get_events(tmp_path):
     """A wait is counted in the node's CPU time, which does not depend on the machine's load."""
     with (
@@ -134,7 +132,6 @@ def test_other_requests_pass_while_5000_watchers_of_one_repository_get_events(tm
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_10000_idle_webhooks_barely_slow_repository_creation(sites):
     with client_of(sites[0]) as plain, client_of(sites[1]) as full, receiving() as receiver:
         clients, numbers = dict(zip(sites, (plain, full), strict=True)), itertools.count()

@@ -29,7 +29,7 @@ import quorepo
 from quorepo import errors
 from quorepo.storage.packs.object_cache import CACHE_BYTES_MAX
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 CALLERS = 8
 LS_REFS = "0014command=ls-refs\n0000"

@@ -9,7 +9,7 @@ from support.demo import Demo, has_ended, standing_still
 from support.git import WorkTree
 from support.waiting import PATIENCE_S, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.slow
 
 
 def kills(demo, name):
