@@ -451,8 +451,8 @@ class FetchHandler:
             self._reply.abort()
 
     async def _without_unreached(self, view: RepositoryView, request: FetchRequest) -> FetchRequest:
-        """Leaves out the client's objects that only a fork's source had. An acknowledgement would
-        confirm such an object, and a thin pack would name its files as the bases of deltas."""
+        """Leaves out the client's commits that only a fork's source had. An acknowledgement would
+        confirm such a commit, and a thin pack would name its files as the bases of deltas."""
         withheld = await self._parts.fork_walks.unreached(view, request.haves)
         if not withheld:
             return request

@@ -16,6 +16,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.git.builder.reached_job import ConfirmReached, FindReached
+from quorepo.storage.git.tables.commit_reader import commits_and_tags
 from quorepo.storage.git.tables.fork_reach import RefValues
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
@@ -193,15 +194,19 @@ class ForkWalks:
 
         return await self._inline_or_with_walks(view, find)
 
-    async def unreached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-        """Returns those `oids` that are in a fork's packs, but were never reachable from its
-        refs.
+    async def unreached(
+        self, view: RepositoryView, oids: Collection[bytes], *, with_contents: bool = False
+    ) -> set[bytes]:
+        """Returns the commits and tags among `oids` that are in a fork's packs, but were never
+        reachable from its refs; with `with_contents` also such trees and blobs.
         """
         if not view.row.forked_from or not oids:
             return set()
 
         def find() -> set[bytes]:
             stored = stored_among(view, oids)
+            if not with_contents:
+                stored = set(commits_and_tags(view.packs, stored))
             return stored - self._reads.forks.reached(view, stored)
 
         return await self._inline_or_with_walks(view, find)
@@ -213,7 +218,7 @@ class ForkWalks:
         Pushed objects are allowed because a restore and a push in parts send their objects first
         and set refs later.
         """
-        found = await self.unreached(view, oids)
+        found = await self.unreached(view, oids, with_contents=True)
         if not found:
             return found
         digests = await self._reads.states.in_group(

@@ -19,9 +19,8 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.caches import trim
 from quorepo.storage.git.tables.commit_graph import has_commit_graphs
-from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.commit_reader import CommitReader, commits_and_tags
 from quorepo.storage.git.tables.fork_reach import Epoch, ReachabilityWalk, RefValues
-from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import (
     TooMuchWork,
     charge,
@@ -121,7 +120,7 @@ class Forks:
         HEAD comes first, because the values of all refs must be read for each reader's time.
         """
         reader = CommitReader(view.packs)
-        oids = [oid for oid in oids if _is_commit_or_tag(view, oid)]
+        oids = commits_and_tags(view.packs, oids)
 
         from_head = ReachabilityWalk()
         from_head.add(filter(None, [view.resolve(b"HEAD")]))
@@ -197,11 +196,6 @@ def stored_among(view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
 
 def _epoch(view: RepositoryView) -> Epoch:
     return view.row.incarnation, view.row.prune_epoch, view.past
-
-
-def _is_commit_or_tag(view: RepositoryView, oid: bytes) -> bool:
-    charge(0)
-    return view.packs.object_type(oid) not in (TREE, BLOB)
 
 
 def _short_walk(

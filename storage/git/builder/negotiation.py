@@ -12,10 +12,9 @@ from quorepo.storage.git.builder.reachability import VisibleObjects, check_wants
 from quorepo.storage.git.builder.shallow import client_shallow, plan_shallow, reached_above
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.tables.commit_graph import has_commit_graphs
-from quorepo.storage.git.tables.commit_reader import CommitReader, existing_oids
+from quorepo.storage.git.tables.commit_reader import CommitReader, commits_and_tags
 from quorepo.storage.git.tables.walk import ancestors, wants_reach_common
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork, leave_event_loop
 
 # The objects to look up times the packs to search; above this, a worker negotiates.
@@ -47,7 +46,8 @@ def negotiate(
 
     wants = reader.roots(request.wants)
     excluded = reader.roots(deepen_not).commits
-    common = _common(reader.objects, request.haves)
+    # To acknowledge a tree or file would confirm guessed content.
+    common = commits_and_tags(reader.objects, request.haves)
     # Before protocol 2 the client gets its boundary before it names any have, and every later
     # round must compute the same boundary.
     uses_haves = request.deepen_relative and request.version == 2
@@ -97,13 +97,7 @@ def try_negotiate_inline(
     if any(want not in objects for want in request.wants):
         return None
     shallow = CommitReader(objects).roots(request.wants).commits if request.deepens else []
-    return Negotiation(tuple(_common(objects, request.haves)), shallow=tuple(shallow))
-
-
-def _common(objects: PackSet, haves: Sequence[bytes]) -> list[bytes]:
-    """Returns the stored commits and tags. To acknowledge others would confirm guessed content."""
-    stored = existing_oids(objects, haves)
-    return [oid for oid in stored if objects.object_type(oid) not in (TREE, BLOB)]
+    return Negotiation(tuple(commits_and_tags(objects, request.haves)), shallow=tuple(shallow))
 
 
 def _are_just_behind(objects: PackSet, commits: set[bytes], tips: Sequence[bytes]) -> bool:

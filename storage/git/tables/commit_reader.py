@@ -168,3 +168,9 @@ class CommitReader:
 def existing_oids(objects: PackSet, oids: Iterable[bytes]) -> list[bytes]:
     """Returns those of `oids` that the repository holds, in their order, each once."""
     return [oid for oid in dict.fromkeys(oids) if oid in objects]
+
+
+def commits_and_tags(objects: PackSet, oids: Iterable[bytes]) -> list[bytes]:
+    """Returns those of `oids` that are stored commits or tags, in their order, each once."""
+    stored = existing_oids(objects, oids)
+    return [oid for oid in stored if objects.object_type(oid) in (COMMIT, TAG)]

@@ -275,6 +275,16 @@ def short_jobs(api, client, source, path, monkeypatch):
     return lambda: walks.get() - before
 
 
+def test_a_guessed_file_among_the_haves_starts_no_walk_whose_time_would_confirm_it(
+    client, source, path, short_jobs
+):
+    lines = ["wait-for-done", *(f"have {source.oid(name)}" for name in ("gone:", "gone:key"))]
+    request = packet("command=fetch") + b"0001" + b"".join(map(packet, lines)) + b"0000"
+
+    assert b"NAK" in b"".join(client.transfers.upload_pack(path, request))
+    assert short_jobs() == 0
+
+
 @pytest.mark.parametrize("size", [0, 2_000_000], ids=["in memory", "in a file"])
 def test_push_splits_a_long_reachability_walk_into_short_jobs(
     api, client, source, path, short_jobs, size
