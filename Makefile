@@ -5,8 +5,8 @@ BIN := $(VENV)/bin
 PROTOS := $(shell find protos -name '*.proto' | sort)
 # However a run ends, by Ctrl-C too, the nodes and workers that it started end with it.
 WHOLE = $(BIN)/python tests/support/leave_nothing.py
-# Files at a time. Four keep two cores busy while tests wait for their clusters.
-WORKERS := 4
+# Files at a time, for two cores. A cluster also needs CPU while it waits, so more than two only slow each other down.
+WORKERS = $(if $(filter-out unit edge,$(SUITES)),2,4)
 PYTEST = $(WHOLE) $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 # Where `make promtool` puts it.
 export PATH := $(PATH):$(CURDIR)/build/prometheus/usr/bin
@@ -127,7 +127,7 @@ test-newest: $(NEWEST)/venv/.installed
 test-evicting: $(VENV)/.dev
 	QUOREPO_TEST_EVICTS=1 $(PYTEST) --suites=evicting $(TEST_ARGS)
 
-# Some system tests again, with two fronts on every node. Four such clusters do not start in time on two cores.
+# Some system tests again, with two fronts on every node.
 test-fronts: WORKERS := 2
 test-fronts: $(VENV)/.dev
 	$(PYTEST) --fronts 2 --suites=fronts $(TEST_ARGS)

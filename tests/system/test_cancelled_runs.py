@@ -160,7 +160,8 @@ def test_ci_reports_lint_first_and_sums_up_all_failures(start, tmp_path):
     check_end(run)
     _, first, *_, summary = run.log.read_text().split("== ")
     assert first.startswith("check\n")
-    assert set(re.findall(r"(\w+) +FAILED", summary)) == {"check", "first", "suites", "simulator"}
+    failed = {"check", "first", "suites", "clusters", "simulator"}
+    assert set(re.findall(r"(\w+) +FAILED", summary)) == failed
     assert set(re.findall(r"(\w+) +passed", summary)) == {"programs", "docs", "newest", "fronts"}
     assert summary.endswith("failed: test_it\n")
 
@@ -176,7 +177,7 @@ def test_the_summary_of_an_interrupted_run_says_so(start, tmp_path):
 def test_ci_ends_with_the_seconds_of_each_folder_and_file(start, tmp_path):
     lines = "2 1 a/short 1 3 a/busy 9 2 a/idle 30 - b/c/unknown"
     rule = f"test:\n\t@printf '%s %s %s test\\n' {lines} >> build/times.txt"
-    run = start(ci_with(tmp_path, rule))
+    run = start(ci_with(tmp_path, rule), "--suite", "first", "unit")  # two stages
     assert run.process.wait() == 0
     *_, folders, files, _ = (part.splitlines()[1:] for part in run.log.read_text().split("== "))
     assert [line.split() for line in folders] == [["12.0", "24.0", "a"], ["-", "60.0", "b/c"]]
@@ -220,7 +221,7 @@ def test_ci_script_runs_a_sample_by_default_and_one_suite_or_all_on_request(star
 
     setup, first = {".venv/.dev", "clients"}, {"check", "docs", "test"}
     samples = {"simulate", "test-newest newest", "test-fronts"}
-    samples.add("test unit edge sample --after-first")
+    samples |= {"test unit edge --after-first", "test sample --after-first"}
     assert made() == setup | first | samples
     assert made("--suite", "tier") == setup | {"test tier"}
     assert made("--after-first", "--suite", "tier") == setup | {"test tier --after-first"}
