@@ -29,7 +29,7 @@ from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
 from support.peer_certificates import credentials_of
-from support.waiting import PATIENCE_S
+from support.waiting import PATIENCE_S, close_server
 
 CLUSTER = "cluster-1"
 GROUP = 1
@@ -254,6 +254,7 @@ class Proxy:
         self.port: int = self._server.sockets[0].getsockname()[1]
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._pumps.add(asyncio.current_task())
         try:
             inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", self._target())
         except OSError:
@@ -286,7 +287,7 @@ class Proxy:
         self._writers.clear()
 
     async def close(self) -> None:
-        self._server.close()
+        await close_server(self._server)
         for pump in self._pumps:
             pump.cancel()
         await asyncio.gather(*self._pumps, return_exceptions=True)

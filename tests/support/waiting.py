@@ -56,3 +56,17 @@ def listens(address: str) -> bool:
     host, _, port = address.rpartition(":")
     with socket.socket() as probe:
         return probe.connect_ex((host, int(port))) == 0
+
+
+async def close_server(server: asyncio.Server) -> None:
+    """Closes a server and all of its connections.
+
+    `Server.close` alone leaks a connection that was accepted a moment before, and the warning
+    about it fails a later test.
+    """
+    for listener in server.sockets:
+        server.get_loop().remove_reader(listener.fileno())
+    await asyncio.sleep(0)  # in which the accepted ones get their transports
+    server.close()
+    server.abort_clients()
+    await server.wait_closed()

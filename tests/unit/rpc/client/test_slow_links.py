@@ -7,6 +7,7 @@ import socket
 
 import pytest
 from support.cli import TOKEN, serving
+from support.waiting import close_server
 
 import quorepo
 from quorepo import aio
@@ -45,7 +46,7 @@ async def slow_link(target):
     try:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:
-        server.close()
+        await close_server(server)
         for one in relays:
             one.cancel()
         await asyncio.gather(*relays, return_exceptions=True)
