@@ -112,11 +112,13 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """A file without a test of the wanted suites is not even imported."""
+    """A file or folder without a test of the wanted suites is not even imported."""
     wanted = config.option.suites
-    if wanted is not None and collection_path.match("test_*.py"):
-        return suites.suites_in(name_of(collection_path)).isdisjoint(wanted) or None
-    return None
+    if wanted is None:
+        return None
+    files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
+    names = [name_of(file) for file in files if file.match("test_*.py")]
+    return all(suites.suites_in(name).isdisjoint(wanted) for name in names) or None
 
 
 @functools.cache
