@@ -120,6 +120,8 @@ class Forks:
         HEAD comes first, because the values of all refs must be read for each reader's time.
         """
         reader = CommitReader(view.packs)
+        for _ in oids:
+            charge(0)  # for the lookup of its type
         oids = commits_and_tags(view.packs, oids)
 
         from_head = ReachabilityWalk()
