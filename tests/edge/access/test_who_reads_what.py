@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ from support.lfs_pointers import pointer
 from support.pages import Browser
 from support.raw_http import FETCH_TYPE, ZERO, commands, packet, push, request
 from support.ssh import make_key, needs_openssh, ssh_command
+from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
@@ -101,6 +103,7 @@ def site(tmp_path_factory):
         root, objects = make_commits(work)
         for path in ("team/app", "closed/app", "opened/app"):
             fill(api, client, work, path, root, objects)
+        filled_s = time.time()
         client.repositories.fork("team/app", "forks/app")
         client.rules.set("closed/", "*", close_past=True)
         client.repositories.update("opened/app", past_open=True)
@@ -114,6 +117,8 @@ def site(tmp_path_factory):
             "writer of a fork": add_user(api, "write", "forks/"),
         }
         tokens |= {name: user.token for name, user in users.items()}
+        # A token's `iat` is rounded down to a second, and so could precede the deletions.
+        eventually(lambda: int(time.time()) > filled_s)
         tokens["later job"] = mint(api, "team/")
         tip = work.git("rev-parse", "below-a-deleted-tip").stdout.strip()
         tokens["later job with a commit"] = client.access.mint_token("team/app", commit=tip).token
